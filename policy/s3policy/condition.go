@@ -1,0 +1,130 @@
+package s3policy
+
+import (
+	"encoding/json"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// The condition keys that the gateway supplies, in lower case.
+var (
+	conditionKeys = []string{
+		"aws:currenttime", "aws:epochtime", "aws:principalaccount", "aws:referer",
+		"aws:securetransport", "aws:sourceip", "aws:useragent", "aws:userid", "aws:username",
+		"s3:delimiter", "s3:max-keys", "s3:prefix", "s3:versionid",
+	}
+	headerKey = regexp.MustCompile(`^s3:x-amz-[a-z0-9._-]+$`)
+)
+
+// CheckKey returns an error unless a condition may name this key. Case does not matter.
+func CheckKey(key string) error {
+	lower := strings.ToLower(key)
+	if !slices.Contains(conditionKeys, lower) && !headerKey.MatchString(lower) {
+		return invalid("the condition key %q is unknown; use %s or s3:x-amz-HEADER",
+			key, strings.Join(conditionKeys, ", "))
+	}
+	return nil
+}
+
+// condition is one operator applied to one key.
+type condition struct {
+	operator   string // the operator's name, without quantifier and IfExists
+	key        string // the key in lower case
+	wanted     []string
+	test       test
+	isNegated  bool
+	isForAll   bool // whether every value of the request must pass, and not only one
+	isOptional bool // whether the operator ends in IfExists
+}
+
+func parseConditions(raw json.RawMessage) ([]condition, error) {
+	if raw == nil {
+		return nil, nil
+	}
+	block, err := readObject("Condition", raw)
+	if err != nil {
+		return nil, err
+	}
+	var conditions []condition
+	for _, name := range block.names() {
+		c, compile, err := parseOperator(name)
+		if err != nil {
+			return nil, err
+		}
+		keys, err := readObject(name, block[name])
+		if err != nil {
+			return nil, err
+		}
+		if len(keys) == 0 {
+			return nil, invalid("%s names no condition key", name)
+		}
+		for _, key := range keys.names() {
+			if err := c.parseValues(key, keys[key], compile); err != nil {
+				return nil, err
+			}
+			conditions = append(conditions, c)
+		}
+	}
+	return conditions, nil
+}
+
+// parseOperator reads a name such as ForAllValues:StringNotLikeIfExists.
+func parseOperator(name string) (c condition, compile compiler, err error) {
+	rest, isForAny := strings.CutPrefix(name, "ForAnyValue:")
+	if !isForAny {
+		rest, c.isForAll = strings.CutPrefix(name, "ForAllValues:")
+	}
+	c.operator, c.isOptional = strings.CutSuffix(rest, "IfExists")
+	compile = operators[c.operator]
+	if opposite, ok := negations[c.operator]; ok {
+		// Without a quantifier, a negated operator means that no value matches.
+		compile, c.isNegated, c.isForAll = operators[opposite], true, !isForAny
+	}
+	if compile == nil || c.operator == "Null" && name != "Null" {
+		return c, nil, invalid("the condition operator %q is unknown", name)
+	}
+	return c, compile, nil
+}
+
+func (c *condition) parseValues(key string, raw json.RawMessage, compile compiler) (err error) {
+	if err := CheckKey(key); err != nil {
+		return err
+	}
+	c.key = strings.ToLower(key)
+	if c.wanted, err = readStrings(key, raw); err != nil {
+		return err
+	}
+	for _, value := range c.wanted {
+		if err := refuseVariable(value); err != nil {
+			return err
+		}
+	}
+	if c.test, err = compile(c.wanted); err != nil {
+		return invalid("%s on %s: %v", c.operator, key, err)
+	}
+	return nil
+}
+
+// isMet reports whether the request's values meet the condition. A value of the wrong form counts
+// against the caller: it meets the condition of a Deny, and fails that of an Allow.
+func (c condition) isMet(values []string, effect Effect) bool {
+	if c.operator == "Null" {
+		values = []string{strconv.FormatBool(len(values) == 0)}
+	}
+	if len(values) == 0 {
+		return c.isOptional || c.isForAll
+	}
+	passed := 0
+	for _, value := range values {
+		isMatch, isReadable := c.test(value)
+		if !isReadable {
+			return effect == Deny
+		}
+		if isMatch != c.isNegated {
+			passed++
+		}
+	}
+	return passed == len(values) || passed > 0 && !c.isForAll
+}

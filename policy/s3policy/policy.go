@@ -1,0 +1,143 @@
+// Package s3policy reads bucket policies in S3's format, and decides requests by them.
+//
+// Parse refuses everything that Decide cannot evaluate, because an ignored Deny is a hole. The
+// package does no I/O and reads no clock. A Policy is immutable and safe for concurrent use.
+package s3policy
+
+import (
+	"slices"
+	"strings"
+	"unicode/utf8"
+)
+
+// Effect is what a policy says about a request.
+type Effect int
+
+// The effects.
+const (
+	None Effect = iota // no statement applies
+	Allow
+	Deny
+)
+
+func (e Effect) String() string {
+	switch e {
+	case Allow:
+		return "Allow"
+	case Deny:
+		return "Deny"
+	}
+	return "None"
+}
+
+// Request is one action of one caller on one bucket or object.
+type Request struct {
+	Key      string // the caller's access key id, or ""
+	SPIFFEID string // the caller's SPIFFE id, or ""
+	Tenant   string // the caller's tenant
+	Action   string // such as "s3:GetObject"
+	Bucket   string
+	Object   string // "" for the bucket itself
+	// Value returns the values of a condition key, or nil if the request has none. It gets the
+	// key in lower case. If Value is nil, all keys are absent.
+	Value func(key string) []string
+}
+
+// Decision is an effect with its reason.
+type Decision struct {
+	Effect Effect
+	// Statement is the Sid of the deciding statement, or its position from 1, such as "#2".
+	Statement string
+}
+
+// Policy is a checked bucket policy.
+type Policy struct {
+	version    string
+	statements []statement
+}
+
+type statement struct {
+	name       string // see Decision.Statement
+	effect     Effect
+	principals []principal
+	isBare     bool     // whether the principals stand without {"AWS": …}
+	actions    []string // patterns, as written
+	resources  []string // patterns, without resourcePrefix
+	conditions []condition
+}
+
+// Decide returns the first Deny that applies to r, or else the first Allow, or else None.
+// A nil Policy returns None.
+func (p *Policy) Decide(r Request) Decision {
+	var decision Decision
+	if p == nil {
+		return decision
+	}
+	resource := r.Bucket
+	if r.Object != "" {
+		resource += "/" + r.Object
+	}
+	for i := range p.statements {
+		s := &p.statements[i]
+		if s.effect == decision.Effect || !s.isFor(r, resource) {
+			continue
+		}
+		decision = Decision{s.effect, s.name}
+		if s.effect == Deny {
+			break
+		}
+	}
+	return decision
+}
+
+// isFor reports whether the statement applies to the request.
+func (s *statement) isFor(r Request, resource string) bool {
+	if !slices.ContainsFunc(s.principals, func(p principal) bool { return p.isCaller(r) }) ||
+		!s.hasAction(r.Action) || !s.hasResource(resource) {
+		return false
+	}
+	for _, c := range s.conditions {
+		var values []string
+		if r.Value != nil {
+			values = r.Value(c.key)
+		}
+		if !c.isMet(values, s.effect) {
+			return false
+		}
+	}
+	return true
+}
+
+func (s *statement) hasAction(action string) bool {
+	return slices.ContainsFunc(s.actions, func(p string) bool { return isAction(p, action) })
+}
+
+func (s *statement) hasResource(resource string) bool {
+	return slices.ContainsFunc(s.resources, func(p string) bool { return isLike(p, resource) })
+}
+
+// isLike reports whether the whole text matches pattern. There "*" stands for any characters, "/"
+// included, and "?" for one. Only the latest "*" is retried, so the time is at most the product of
+// both lengths.
+func isLike(pattern, text string) bool {
+	var afterStar, retry string
+	hasStar := false
+	for text != "" {
+		_, width := utf8.DecodeRuneInString(text)
+		_, wanted := utf8.DecodeRuneInString(pattern)
+		switch next := pattern[:wanted]; {
+		case next == "*":
+			pattern = pattern[1:]
+			afterStar, retry, hasStar = pattern, text, true
+		case next == "?", next == text[:width]:
+			pattern, text = pattern[wanted:], text[width:]
+		case hasStar:
+			_, width = utf8.DecodeRuneInString(retry)
+			retry = retry[width:]
+			pattern, text = afterStar, retry
+		default:
+			return false
+		}
+	}
+	return strings.TrimLeft(pattern, "*") == ""
+}

@@ -1,0 +1,197 @@
+package s3policy
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+func rule(effect, principal, action, resource string, more ...string) string {
+	return fmt.Sprintf(`{"Effect":%q,"Principal":%q,"Action":%q,"Resource":"arn:aws:s3:::%s"%s}`,
+		effect, principal, action, resource, strings.Join(more, ""))
+}
+
+func document(rules ...string) string {
+	return `{"Version":"2012-10-17","Statement":[` + strings.Join(rules, ",") + `]}`
+}
+
+func parse(t *testing.T, rules ...string) *Policy {
+	t.Helper()
+	p, err := Parse([]byte(document(rules...)))
+	if err != nil {
+		t.Fatalf("%s: %v", rules, err)
+	}
+	return p
+}
+
+func TestDecide(t *testing.T) {
+	p := parse(t,
+		rule("Allow", "laptop", "s3:get*", "b/*"),
+		rule("Allow", "arn:aws:iam::home:root", "s3:*", "b"),
+		rule("Allow", "arn:aws:iam:::spiffe/td/web/*", "s3:GetObject", "b/*"),
+		rule("Deny", "*", "s3:*", "b/private/*", `,"Sid":"Private"`))
+	for _, c := range []struct {
+		request Request
+		want    Decision
+	}{
+		{Request{Key: "laptop", Object: "a/b"}, Decision{Allow, "#1"}},
+		{Request{Key: "laptop"}, Decision{}},
+		{Request{Key: "laptop", Object: "private/*\n\xff"}, Decision{Deny, "Private"}},
+		{Request{Tenant: "laptop", Object: "a"}, Decision{}},
+		{Request{Tenant: "home"}, Decision{Allow, "#2"}},
+		{Request{Tenant: "home", Object: "a"}, Decision{}},
+		{Request{SPIFFEID: "spiffe://td/web/a/b", Object: "a"}, Decision{Allow, "#3"}},
+		{Request{SPIFFEID: "spiffe://other/td/web/a", Object: "a"}, Decision{}},
+		{Request{Key: "spiffe://td/web/a", Object: "a"}, Decision{}},
+	} {
+		c.request.Action, c.request.Bucket = "s3:GetObject", "b"
+		if got := p.Decide(c.request); got != c.want {
+			t.Errorf("%+v: got %v, want %v", c.request, got, c.want)
+		}
+	}
+	if got := (*Policy)(nil).Decide(Request{}); got.Effect != None {
+		t.Errorf("no policy: %v", got)
+	}
+}
+
+func TestConditions(t *testing.T) {
+	// Spaces separate requests, commas separate the values of one, and "-" is an absent key.
+	for _, c := range []struct{ operator, wanted, met, unmet, malformed string }{
+		{"StringEquals", `["a","b"]`, "a b c,a", "A c -", ""},
+		{"StringNotEquals", `["a","b"]`, "c -", "a b c,a", ""},
+		{"StringEqualsIfExists", `"a"`, "a -", "b", ""},
+		{"StringNotEqualsIgnoreCase", `"a"`, "b", "A", ""},
+		{"StringLike", `"a?*"`, "aä abc", "a -", ""},
+		{"StringNotLike", `"a*"`, "b -", "ab", ""},
+		{"ForAllValues:StringEquals", `["a","b"]`, "a,b -", "a,c", ""},
+		{"ForAnyValue:StringEquals", `"a"`, "b,a", "b -", ""},
+		{"ForAnyValue:StringNotEquals", `"a"`, "a,b", "a -", ""},
+		{"ForAllValues:StringNotEquals", `"a"`, "b,c -", "b,a", ""},
+		{"NumericNotEquals", `5`, "6 -", "5.0", "x NaN"},
+		{"NumericLessThan", `"10"`, "9", "10 11 -", "x"},
+		{"NumericLessThanEquals", `10`, "9 10", "11", ""},
+		{"NumericGreaterThan", `10`, "11", "9 10", ""},
+		{"NumericGreaterThanEquals", `10`, "10 11", "9", ""},
+		{"DateNotEquals", `60`, "61", "1970-01-01T01:01:00+01:00", "today"},
+		{"DateLessThan", `"1970-01-02"`, "86399", "86400", ""},
+		{"DateLessThanEquals", `60`, "59 60", "61", ""},
+		{"DateGreaterThan", `60`, "61", "59 60", ""},
+		{"DateGreaterThanEquals", `60`, "60 61", "59", ""},
+		{"Bool", `false`, "false", "true -", "0"},
+		{"Null", `"true"`, "-", "true", ""},
+		{"Null", `false`, "a", "-", ""},
+		{"BinaryEquals", `"YQ=="`, "YQ==", "Yg==", "!"},
+		{"IpAddress", `["10.0.0.0/8","fe80::1"]`, "::ffff:10.0.0.1 fe80::1%eth0", "11.0.0.1", "x"},
+		{"NotIpAddress", `"10.0.0.0/8"`, "::1 -", "10.1.1.1", "10.1.1.1:80"},
+		{"ArnLike", `"arn:*:s3:::b*"`, "arn:aws:s3:::b:c", "arn:a:b:s3:::b", "b"},
+	} {
+		condition := fmt.Sprintf(`,"Condition":{%q:{"S3:X-Amz-A":%s}}`, c.operator, c.wanted)
+		for _, effect := range []Effect{Allow, Deny} {
+			p := parse(t, rule(effect.String(), "*", "s3:*", "b", condition))
+			wants := map[string]bool{c.met: true, c.unmet: false, c.malformed: effect == Deny}
+			for requests, want := range wants {
+				for values := range strings.FieldsSeq(requests) {
+					r := Request{Action: "s3:ListBucket", Bucket: "b"}
+					if values != "-" {
+						keys := map[string][]string{"s3:x-amz-a": strings.Split(values, ",")}
+						r.Value = func(key string) []string { return keys[key] }
+					}
+					if got := p.Decide(r).Effect == effect; got != want {
+						t.Errorf("%v%s with %s: applies is %v", effect, condition, values, got)
+					}
+				}
+			}
+		}
+	}
+}
+
+var sample = document(rule("Deny", "laptop", "s3:GetObject", "b/*",
+	`,"Condition":{"IpAddress":{"aws:SourceIp":"10.0.0.0/8"}}`))
+
+func TestParseIsStrict(t *testing.T) {
+	for old, replacements := range map[string][]string{
+		`"Effect"`:       {`"effect"`, `"Effect":"Allow","Effect"`, `"Sid":"\n","Effect"`},
+		`"Deny"`:         {`"deny"`, `["Deny"]`, `null`},
+		`"Action"`:       {`"NotAction"`, `"Sid"`},
+		`"laptop"`:       {`[]`, `""`, `null`, `{}`, `{"Service":"a"}`, `"l*"`, `"spiffe://*/a"`},
+		`s3:GetObject`:   {`s3:GetObjekt`, `iam:*`, ``},
+		`b/*`:            {``, `/a`, `b/${aws:username}`, "b/\xff"},
+		`"IpAddress"`:    {`"ipaddress"`, `"NullIfExists"`, `"Bool":{},"IpAddress"`, `"Bool"`},
+		`"aws:SourceIp"`: {`"aws:SourceVpc"`, `"s3:x-amz-*"`, `"aws:SourceIp":"::","aws:SourceIp"`},
+		`"10.0.0.0/8"`:   {`"10.0.0.0/33"`, `[]`, `null`, `[["::"]]`},
+		`2012-10-17`:     {`2013`, ``},
+		`]}`:             {`]}{}`, `],"More":1}`, `]`},
+	} {
+		for _, replacement := range replacements {
+			text := strings.Replace(sample, old, replacement, 1)
+			if _, err := Parse([]byte(text)); secret.CodeOf(err) != secret.CodeInvalid {
+				t.Errorf("%s: %v", text, err)
+			}
+		}
+	}
+	for _, principal := range []string{` ["a", "b"]`, ` { "AWS": "*" }`, `{"AWS":[ "a" ]}`} {
+		if _, err := Parse([]byte(strings.Replace(sample, `"laptop"`, principal, 1))); err != nil {
+			t.Errorf("%s: %v", principal, err)
+		}
+	}
+	if _, err := Parse(make([]byte, MaxBytes+1)); secret.CodeOf(err) != secret.CodeTooLarge {
+		t.Errorf("too large: %v", err)
+	}
+}
+
+func word(random *rand.Rand, alphabet string) string {
+	letters, text := []rune(alphabet), ""
+	for range 1 + random.IntN(4) {
+		text += string(letters[random.IntN(len(letters))])
+	}
+	return text
+}
+
+// The model: a Deny wins wherever it stands, and wildcards match as regular expressions do.
+func TestDecideAgreesWithModel(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	toRegexp := strings.NewReplacer("*", ".*", "?", ".")
+	for range 1000 {
+		r := Request{Action: "s3:GetObject", Bucket: "b", Object: word(random, "aä/*")}
+		var rules []string
+		want := None
+		for range 3 {
+			effect, pattern := Allow+Effect(random.IntN(2)), word(random, "aä/*?")
+			rules = append(rules, rule(effect.String(), "*", r.Action, "b/"+pattern))
+			if regexp.MustCompile("^" + toRegexp.Replace(pattern) + "$").MatchString(r.Object) {
+				want = max(want, effect)
+			}
+		}
+		if got := parse(t, rules...).Decide(r); got.Effect != want {
+			t.Fatalf("%s on %q: got %v, want %v", rules, r.Object, got, want)
+		}
+	}
+}
+
+// With exponential matching, this test would never end.
+func TestManyWildcards(t *testing.T) {
+	p := parse(t, rule("Allow", "*", "s3:*", "b/"+strings.Repeat("*a", 500)+"b"))
+	r := Request{Action: "s3:GetObject", Bucket: "b", Object: strings.Repeat("a", 1024)}
+	if got := p.Decide(r); got.Effect != None {
+		t.Error(got)
+	}
+}
+
+func FuzzParse(f *testing.F) {
+	f.Add(sample, "10.0.0.1")
+	f.Fuzz(func(t *testing.T, text, value string) {
+		p, err := Parse([]byte(text))
+		if (p == nil) == (err == nil) || secret.CodeOf(err) == secret.CodeInternal {
+			t.Fatalf("got %v, %v", p, err)
+		}
+		got := p.Decide(Request{Key: "laptop", Action: "s3:GetObject", Bucket: "b", Object: value,
+			Value: func(string) []string { return []string{value} }})
+		if (got.Effect == None) != (got.Statement == "") {
+			t.Fatalf("got %+v", got)
+		}
+	})
+}

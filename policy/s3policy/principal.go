@@ -1,0 +1,84 @@
+package s3policy
+
+import (
+	"regexp"
+	"strings"
+)
+
+const (
+	spiffeScheme = "spiffe://"
+	spiffeARN    = "arn:aws:iam:::spiffe/"
+)
+
+var (
+	keyForm    = regexp.MustCompile(`^[\w.+=@-]{1,128}$`)
+	tenantForm = regexp.MustCompile(`^arn:aws:iam::([\w.+=@-]{1,128}):root$`)
+	spiffeForm = regexp.MustCompile(`^spiffe://[a-z0-9._-]+(/[\w.*?-]+)+$`)
+)
+
+type principalKind int
+
+const (
+	everyCaller principalKind = iota
+	byKey
+	byTenant
+	bySPIFFEID
+)
+
+type principal struct {
+	kind principalKind
+	name string // the key id, the tenant, or a pattern that begins with spiffeScheme
+}
+
+// CheckPrincipal returns an error unless text is one of:
+//
+//   - "*", for every caller
+//   - an access key id
+//   - arn:aws:iam::TENANT:root, for every caller of a tenant
+//   - arn:aws:iam:::spiffe/DOMAIN/PATH or spiffe://DOMAIN/PATH, where PATH may have "*" and "?"
+func CheckPrincipal(text string) error {
+	_, err := parsePrincipal(text)
+	return err
+}
+
+func parsePrincipal(text string) (principal, error) {
+	id := text
+	if rest, ok := strings.CutPrefix(text, spiffeARN); ok {
+		id = spiffeScheme + rest
+	}
+	switch tenant := tenantForm.FindStringSubmatch(text); {
+	case text == "*":
+		return principal{everyCaller, text}, nil
+	case keyForm.MatchString(text):
+		return principal{byKey, text}, nil
+	case tenant != nil:
+		return principal{byTenant, tenant[1]}, nil
+	case spiffeForm.MatchString(id):
+		return principal{bySPIFFEID, id}, nil
+	}
+	return principal{}, invalid(`%q is not a principal; use "*", an access key id, `+
+		"arn:aws:iam::TENANT:root or spiffe://DOMAIN/PATH", text)
+}
+
+// String returns the principal as a policy writes it.
+func (p principal) String() string {
+	switch p.kind {
+	case byTenant:
+		return "arn:aws:iam::" + p.name + ":root"
+	case bySPIFFEID:
+		return spiffeARN + strings.TrimPrefix(p.name, spiffeScheme)
+	}
+	return p.name
+}
+
+func (p principal) isCaller(r Request) bool {
+	switch p.kind {
+	case byKey:
+		return r.Key == p.name
+	case byTenant:
+		return r.Tenant == p.name
+	case bySPIFFEID:
+		return isLike(p.name, r.SPIFFEID)
+	}
+	return true
+}
