@@ -55,3 +55,11 @@ func isAmong(pattern string, actions []string) bool {
 }
 
 func hasWildcard(pattern string) bool { return strings.ContainsAny(pattern, "*?") }
+
+// CheckAction returns an error unless action is one known action.
+func CheckAction(action string) error {
+	if hasWildcard(action) || !isAmong(action, allActions) {
+		return invalid("the action %q is unknown; write it like s3:GetObject", action)
+	}
+	return nil
+}

@@ -82,3 +82,20 @@ func (p principal) isCaller(r Request) bool {
 	}
 	return true
 }
+
+// As returns a request of the caller that a principal names. "*" gives a caller without a name.
+func As(text string) (r Request, err error) {
+	p, err := parsePrincipal(text)
+	switch p.kind {
+	case byKey:
+		r.Key = p.name
+	case byTenant:
+		r.Tenant = p.name
+	case bySPIFFEID:
+		if hasWildcard(p.name) {
+			return r, invalid("%q is a pattern; name one SPIFFE id", text)
+		}
+		r.SPIFFEID = p.name
+	}
+	return r, err
+}
