@@ -212,12 +212,12 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			&cli.StringSliceFlag{Name: "address", Aliases: []string{"a"}, EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"}, Usage: "API `ADDRESS` of a peer, https://host:port; several are tried in turn"},
 			&cli.StringFlag{Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`: decides who you are"},
 			&cli.StringFlag{Name: "spiffe-id", EnvVars: []string{"SPIKE_SPIFFE_ID"}, Usage: "SPIFFE `ID` to use, if the agent gives you several"},
-			&cli.StringFlag{Name: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"}, Value: "spike.ist", Usage: "trust `DOMAINS` of Nexus peers"},
+			&cli.StringFlag{Name: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"}, Value: "spike.ist", Usage: "trust `DOMAINS` of Nexus peers and gateways"},
 			&cli.StringFlag{Name: "format", Aliases: []string{"f"}, EnvVars: []string{"SPIKE_FORMAT"}, Value: "table", Usage: "`FORMAT` of data: table, json or yaml"},
 			&cli.DurationFlag{Name: "timeout", Value: 30 * time.Second, Usage: "`DURATION` that one command may take"},
 		},
 		Commands: []*cli.Command{
-			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canCommand(), runCommand(), cipherCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(), keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(), devCommand(), completionCommand(), versionCommand(),
+			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canCommand(), runCommand(), cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(), keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(), devCommand(), completionCommand(), versionCommand(),
 		},
 		Action: func(c *cli.Context) error {
 			if c.NArg() > 0 {
@@ -314,13 +314,9 @@ func connectBounded(c *cli.Context) (*client.Client, context.Context, func(), er
 
 // connectForever is connect for a command that runs until it is interrupted.
 func connectForever(c *cli.Context) (cl *client.Client, ctx context.Context, done func(), err error) {
-	var domains []string
-	for _, name := range strings.Split(c.String("trust-root"), ",") {
-		domain, err := spiffeid.TrustDomainFromString(strings.TrimSpace(name))
-		if err != nil {
-			return nil, nil, nil, usage("--trust-root %q is not a trust domain", name)
-		}
-		domains = append(domains, domain.Name())
+	domains, err := trustDomains(c)
+	if err != nil {
+		return nil, nil, nil, err
 	}
 	addresses := listed(c.StringSlice("address"))
 	if len(addresses) == 0 { // the first variable is set, but empty
@@ -339,6 +335,19 @@ func connectForever(c *cli.Context) (cl *client.Client, ctx context.Context, don
 		return nil, nil, nil, local(err)
 	}
 	return cl, c.Context, func() { cl.Close(); source.Close() }, nil
+}
+
+// trustDomains returns the domains that --trust-root names.
+func trustDomains(c *cli.Context) ([]string, error) {
+	var domains []string
+	for _, name := range strings.Split(c.String("trust-root"), ",") {
+		domain, err := spiffeid.TrustDomainFromString(strings.TrimSpace(name))
+		if err != nil {
+			return nil, usage("--trust-root %q is not a trust domain", name)
+		}
+		domains = append(domains, domain.Name())
+	}
+	return domains, nil
 }
 
 // ownIdentity returns the identity of this process. The caller must close it.

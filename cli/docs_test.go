@@ -21,8 +21,17 @@ import (
 // anything on its line.
 func TestREADME(t *testing.T) {
 	t.Parallel()
+	runTranscripts(t, "../README.md", "../docs/applications.md", "../docs/recovery.md")
+}
+
+func TestObjectPoliciesPage(t *testing.T) {
+	t.Parallel()
+	runTranscripts(t, "../docs/object-policies.md")
+}
+
+func runTranscripts(t *testing.T, pages ...string) {
 	var text []byte
-	for _, name := range []string{"../README.md", "../docs/applications.md", "../docs/recovery.md"} {
+	for _, name := range pages {
 		page, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)

@@ -1,10 +1,10 @@
 package cli
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -33,8 +33,9 @@ const patternHelp = `Patterns match whole names, never a part:
 func policyCommand() *cli.Command {
 	return &cli.Command{Name: "policy", Usage: "say who may do what", Subcommands: []*cli.Command{
 		{Name: "create", Usage: "create a policy; it must not exist", Description: patternHelp, Flags: policyParts(), Action: with(createPolicy)},
-		{Name: "apply", Usage: "create or replace a policy", Description: patternHelp + "\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what 'policy get --format yaml' prints.",
-			Flags:  append([]cli.Flag{&cli.StringFlag{Name: "file", Usage: "YAML `FILE` with the policy; - is standard input"}}, policyParts()...),
+		{Name: "apply", Usage: "create or replace a policy", Description: patternHelp + "\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what 'policy get --format yaml' prints." +
+			"\nWith --name, it may be a policy in S3's format whose resources are paths of secrets.",
+			Flags:  append([]cli.Flag{&cli.StringFlag{Name: "file", Usage: "YAML or JSON `FILE` with the policy; - is standard input"}}, policyParts()...),
 			Action: with(applyPolicy)},
 		{Name: "get", Usage: "show a policy", ArgsUsage: "NAME", Action: with(getPolicy)},
 		{Name: "list", Usage: "list all policies", Action: with(listPolicies)},
@@ -104,11 +105,18 @@ type policyFile struct {
 }
 
 func applyPolicy(c *cli.Context, dial dialer) error {
-	policyOf := policyFromFlags
-	if c.IsSet("file") {
-		policyOf = policyFromFile
+	var p client.Policy
+	text, err := readPolicyFile(c)
+	switch {
+	case err != nil:
+		return err
+	case s3Format.Match(text):
+		return applyS3Policy(c, dial, text)
+	case c.IsSet("file"):
+		p, err = policyFromYAML(text)
+	default:
+		p, err = policyFromFlags(c)
 	}
-	p, err := policyOf(c)
 	if err != nil {
 		return err
 	}
@@ -119,23 +127,27 @@ func applyPolicy(c *cli.Context, dial dialer) error {
 	return putPolicy(c, ctx, cl, p)
 }
 
-func policyFromFile(c *cli.Context) (p client.Policy, err error) {
+// readPolicyFile returns the content of --file, if that is set. It refuses flags that the file
+// replaces.
+func readPolicyFile(c *cli.Context) ([]byte, error) {
+	if !c.IsSet("file") {
+		return nil, nil
+	}
+	text, err := readInput(c, c.String("file"))
+	if err != nil {
+		return nil, err
+	}
 	for _, f := range policyParts() {
-		if name := f.Names()[0]; c.IsSet(name) {
-			return p, usage("--%s does not go with --file: the file says it", name)
+		if name := f.Names()[0]; c.IsSet(name) && (name != "name" || !s3Format.Match(text)) {
+			return nil, usage("--%s does not go with --file: the file says it", name)
 		}
 	}
-	in := c.App.Reader
-	if name := c.String("file"); name != "-" {
-		file, err := os.Open(name)
-		if err != nil {
-			return p, err
-		}
-		defer file.Close()
-		in = file
-	}
+	return text, nil
+}
+
+func policyFromYAML(text []byte) (p client.Policy, err error) {
 	var f policyFile
-	decoder := yaml.NewDecoder(io.LimitReader(in, 64<<10))
+	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&f); err != nil {
 		return p, usage("the policy file is not understood: %s", strings.ReplaceAll(err.Error(), " in type cli.policyFile", ""))
@@ -190,13 +202,15 @@ func listPolicies(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, client.PoliciesAnswer{Policies: list}, func(w io.Writer) {
-		rows := [][]string{{"NAME", "SPIFFE IDS", "PATHS", "PERMISSIONS"}}
-		for _, p := range list {
-			rows = append(rows, []string{p.Name, pattern(p.SPIFFEID), pattern(p.Path), strings.Join(p.Permissions, ",")})
-		}
-		table(w, rows...)
-	})
+	return show(c, client.PoliciesAnswer{Policies: list}, func(w io.Writer) { printPolicies(w, list) })
+}
+
+func printPolicies(w io.Writer, list []client.Policy) {
+	rows := [][]string{{"NAME", "SPIFFE IDS", "PATHS", "PERMISSIONS"}}
+	for _, p := range list {
+		rows = append(rows, []string{p.Name, pattern(p.SPIFFEID), pattern(p.Path), strings.Join(p.Permissions, ",")})
+	}
+	table(w, rows...)
 }
 
 func deletePolicy(c *cli.Context, dial dialer) error {
@@ -211,6 +225,11 @@ func deletePolicy(c *cli.Context, dial dialer) error {
 		return err
 	}
 	answer, err := cl.DeletePolicy(ctx, c.Args().First())
+	if secret.CodeOf(err) == secret.CodeNotFound { // it may have been applied in S3's format
+		if parts, _ := listParts(ctx, cl, c.Args().First()); len(parts) > 0 {
+			answer, err = deleteParts(ctx, cl, parts)
+		}
+	}
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,87 @@
+package cli
+
+import (
+	"context"
+	"errors"
+
+	"github.com/urfave/cli/v2"
+
+	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+func objectCommand() *cli.Command {
+	return &cli.Command{Name: "object", Usage: "use and manage the S3 gateway", Subcommands: []*cli.Command{
+		{Name: "credentials", Usage: "print temporary S3 credentials for your identity, for AWS's credential_process",
+			Flags: []cli.Flag{gatewayFlag()}, Action: objectCredentials},
+		objectStoreCommand(),
+		objectPolicyCommand(),
+	}}
+}
+
+func gatewayFlag() cli.Flag {
+	return &cli.StringSliceFlag{Name: "gateway", EnvVars: []string{"SPIKE_GATEWAY_URLS"},
+		Usage: "`ADDRESS` of a gateway's control port, https://host:port; several are tried in turn"}
+}
+
+func objectCredentials(c *cli.Context) error {
+	if err := arguments(c, 0, 0); err != nil {
+		return err
+	}
+	return useGateway(c, func(ctx context.Context, gateway *objects.Client) error {
+		credentials, err := gateway.Credentials(ctx)
+		if err != nil {
+			return err
+		}
+		return printJSON(c.App.Writer, credentials) // the SDKs read no other format
+	})
+}
+
+// useGateway calls do with a client of the gateways, and a context that --timeout bounds.
+func useGateway(c *cli.Context, do func(context.Context, *objects.Client) error) error {
+	domains, err := trustDomains(c)
+	if err := errors.Join(err, checkFormat(c)); err != nil {
+		return err
+	}
+	if c.Duration("timeout") <= 0 {
+		return usage("--timeout %s is not a time to wait", c.Duration("timeout"))
+	}
+	addresses := listed(c.StringSlice("gateway"))
+	if len(addresses) == 0 {
+		return usage("no gateway is named: set SPIKE_GATEWAY_URLS or --gateway; " +
+			`after 'spikectl dev up --objects': eval "$(spikectl dev env)"`)
+	}
+	for _, address := range addresses {
+		if _, err := client.ParseAddress(address); err != nil {
+			return usage("--gateway %q is not written https://host:port", address)
+		}
+	}
+	source, err := ownIdentity(c)
+	if err != nil {
+		return err
+	}
+	defer source.Close()
+	gateway := objects.NewClient(addresses, identity.TLS13(source.Client(identity.Gateway(domains...))))
+	defer gateway.Close()
+	ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
+	defer cancel()
+	return hintGateway(do(ctx, gateway))
+}
+
+// hintGateway replaces the usual hints, which are about Nexus. A gateway's own refusal needs none,
+// because its message ends with the next step.
+func hintGateway(err error) error {
+	var e *secret.Error
+	switch {
+	case !errors.As(err, &e):
+		return err
+	case e.Cause == nil:
+		return hinted{err, ""}
+	case errors.Is(err, identity.ErrNotGateway) || stranger(err):
+		return hinted{err, "--gateway takes the control port of a gateway, not its S3 port; " +
+			"also check --trust-root and your identity (SPIFFE_ENDPOINT_SOCKET)"}
+	}
+	return hinted{err, "check that the gateway runs, and its address (--gateway, SPIKE_GATEWAY_URLS)"}
+}

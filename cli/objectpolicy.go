@@ -1,0 +1,149 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/urfave/cli/v2"
+
+	"github.com/spike-ha/spike-ha/policy/s3policy"
+)
+
+func objectPolicyCommand() *cli.Command {
+	const forms = `an access key id, spiffe://DOMAIN/PATH, arn:aws:iam::TENANT:root or "*"`
+	bucket := &cli.StringFlag{Name: "bucket", Usage: "`BUCKET` that the policy is for"}
+	return &cli.Command{Name: "policy", Usage: "write and test bucket policies, offline", Subcommands: []*cli.Command{
+		{Name: "make", Usage: "print a usual policy", ArgsUsage: "read-only|upload-only|share", Action: makeObjectPolicy,
+			Description: "read-only reads and lists. upload-only writes. share reads, lists, writes and deletes.",
+			Flags: []cli.Flag{bucket,
+				&cli.StringSliceFlag{Name: "to", Usage: "`PRINCIPAL` that gets the rights: " + forms},
+				&cli.StringFlag{Name: "prefix", Usage: "only keys that begin with `PREFIX`, such as reports/"}}},
+		{Name: "explain", Usage: "tell which statement decides a request", ArgsUsage: "FILE", Action: explainObjectPolicy,
+			Flags: []cli.Flag{
+				&cli.StringFlag{Name: "as", Usage: "`PRINCIPAL` that asks: " + forms},
+				&cli.StringFlag{Name: "tenant", Usage: "`TENANT` of that access key or SPIFFE id"},
+				&cli.StringFlag{Name: "action", Usage: "`ACTION`, such as s3:GetObject"},
+				&cli.StringFlag{Name: "resource", Usage: "`BUCKET/KEY`, or a bucket"},
+				&cli.GenericFlag{Name: "value", Value: conditionValues{}, Usage: "`KEY=VALUE` for conditions; may be repeated"}}},
+		{Name: "check", Usage: "tell whether a policy is valid, and what other stores would not understand",
+			ArgsUsage: "FILE", Flags: []cli.Flag{bucket}, Action: checkObjectPolicy},
+	}}
+}
+
+// conditionValues collects --value by key, in lower case. A StringSliceFlag would split at commas.
+type conditionValues map[string][]string
+
+func (v conditionValues) String() string { return "" }
+
+func (v conditionValues) Set(pair string) error {
+	key, value, ok := strings.Cut(pair, "=")
+	if !ok {
+		return usage("write KEY=VALUE")
+	}
+	key = strings.ToLower(key)
+	v[key] = append(v[key], value)
+	return s3policy.CheckKey(key)
+}
+
+func makeObjectPolicy(c *cli.Context) error {
+	if err := errors.Join(arguments(c, 1, 1), requireFlags(c, "bucket", "to")); err != nil {
+		return err
+	}
+	text, err := s3policy.Make(c.Args().First(), c.String("bucket"), c.String("prefix"), c.StringSlice("to")...)
+	if err == nil {
+		_, err = c.App.Writer.Write(text)
+	}
+	return local(err)
+}
+
+func readObjectPolicy(c *cli.Context) ([]byte, error) {
+	if err := errors.Join(checkFormat(c), arguments(c, 1, 1)); err != nil {
+		return nil, err
+	}
+	return readInput(c, c.Args().First())
+}
+
+func checkObjectPolicy(c *cli.Context) error {
+	text, err := readObjectPolicy(c)
+	if err != nil {
+		return err
+	}
+	notes, err := s3policy.Check(text, c.String("bucket"))
+	if err != nil {
+		return local(err)
+	}
+	return show(c, map[string]any{"valid": true, "notes": append([]string{}, notes...)}, func(w io.Writer) {
+		fmt.Fprintln(w, "the policy is valid")
+		for _, note := range notes {
+			fmt.Fprintln(w, "Note:", note)
+		}
+	})
+}
+
+// explanation is the document of "object policy explain".
+type explanation struct {
+	Effect    string   `json:"effect"`
+	Statement string   `json:"statement,omitempty"`
+	Absent    []string `json:"absent,omitempty"` // condition keys that were needed and had no value
+}
+
+func explainObjectPolicy(c *cli.Context) error {
+	r, values, err := requestFromFlags(c)
+	if err != nil {
+		return local(err)
+	}
+	text, err := readObjectPolicy(c)
+	if err != nil {
+		return err
+	}
+	p, err := s3policy.Parse(text)
+	if err != nil {
+		return local(err)
+	}
+	var absent []string
+	r.Value = func(key string) []string {
+		if values[key] == nil && !slices.Contains(absent, key) {
+			absent = append(absent, key)
+		}
+		return values[key]
+	}
+	d := p.Decide(r)
+	return show(c, explanation{d.Effect.String(), d.Statement, absent}, func(w io.Writer) {
+		if d.Effect == s3policy.None {
+			fmt.Fprintln(w, "None: no statement applies, so the caller's own rights decide")
+		} else {
+			fmt.Fprintf(w, "%s: statement %s\n", d.Effect, d.Statement)
+		}
+		for _, key := range absent {
+			fmt.Fprintf(w, "Note: %s counted as absent; --value sets it\n", key)
+		}
+	})
+}
+
+// requestFromFlags returns the request to explain. By default it is made now, over TLS.
+func requestFromFlags(c *cli.Context) (r s3policy.Request, values conditionValues, err error) {
+	if err := requireFlags(c, "as", "action", "resource"); err != nil {
+		return r, nil, err
+	}
+	if r, err = s3policy.As(c.String("as")); err != nil {
+		return r, nil, err
+	}
+	r.Tenant, r.Action = cmp.Or(r.Tenant, c.String("tenant")), c.String("action")
+	resource := strings.TrimPrefix(strings.TrimPrefix(c.String("resource"), "arn:aws:s3:::"), "s3://")
+	r.Bucket, r.Object, _ = strings.Cut(resource, "/")
+	now := time.Now().UTC()
+	values = conditionValues{
+		"aws:securetransport": {"true"},
+		"aws:currenttime":     {now.Format(time.RFC3339)},
+		"aws:epochtime":       {strconv.FormatInt(now.Unix(), 10)},
+	}
+	maps.Copy(values, c.Generic("value").(conditionValues))
+	return r, values, s3policy.CheckAction(r.Action)
+}

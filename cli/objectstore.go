@@ -1,0 +1,182 @@
+package cli
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/urfave/cli/v2"
+
+	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+func objectStoreCommand() *cli.Command {
+	return &cli.Command{Name: "store", Usage: "manage the stores that hold the copies", Subcommands: []*cli.Command{
+		{Name: "add", Usage: "probe a store and use it, or replace its credentials", ArgsUsage: "NAME", Action: addStore,
+			Flags: []cli.Flag{gatewayFlag(),
+				&cli.StringFlag{Name: "endpoint", Usage: "`URL` of the store, https://host[:port]"},
+				&cli.StringFlag{Name: "bucket", Usage: "existing `BUCKET`; without it, the gateway creates one"},
+				&cli.StringFlag{Name: "access", Usage: "access key `ID` at the store"},
+				&cli.StringFlag{Name: "secret-file", Usage: "`FILE` with the secret key; - is standard input"},
+				&cli.StringFlag{Name: "authorities", Usage: "PEM `FILE` with the store's authorities; without it, the system's"},
+				&cli.StringFlag{Name: "signing-region", Usage: "`REGION` in signatures, if not us-east-1"},
+				&cli.StringFlag{Name: "provider", Usage: "`NAME` of the company that runs the store"},
+				&cli.StringFlag{Name: "region", Usage: "`NAME` of the region in which the store lies"},
+				&cli.StringFlag{Name: "country", Usage: "`CODE` of its country, such as DE"}}},
+		{Name: "drain", Usage: "move all copies away from a store", ArgsUsage: "NAME", Action: drainStore,
+			Flags: []cli.Flag{gatewayFlag(),
+				&cli.BoolFlag{Name: "cancel", Usage: "end the drain, so that the store takes copies again"},
+				&cli.BoolFlag{Name: "wait", Usage: "show the progress until the store is drained"}}},
+		{Name: "remove", Usage: "remove a drained store", ArgsUsage: "NAME", Action: removeStore,
+			Flags: []cli.Flag{gatewayFlag(),
+				&cli.BoolFlag{Name: "force", Usage: "give up the copies that the store still has"},
+				&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}}},
+		{Name: "status", Usage: "show the stores, the repairs and the alarms", Action: storeStatus,
+			Flags: []cli.Flag{gatewayFlag()}},
+	}}
+}
+
+func storeStatus(c *cli.Context) error {
+	if err := arguments(c, 0, 0); err != nil {
+		return err
+	}
+	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+		return gateway.Status(ctx)
+	})
+}
+
+func addStore(c *cli.Context) error {
+	missing := requireFlags(c, "endpoint", "access", "secret-file", "provider", "region", "country")
+	if err := errors.Join(arguments(c, 1, 1), missing); err != nil {
+		return err
+	}
+	key, err := readInput(c, c.String("secret-file"))
+	if err != nil {
+		return err
+	}
+	r := objects.AddRequest{Name: c.Args().First(), Endpoint: c.String("endpoint"), Bucket: c.String("bucket"),
+		Access: c.String("access"), Secret: strings.TrimSpace(string(key)), SigningRegion: c.String("signing-region"),
+		Provider: c.String("provider"), Region: c.String("region"), Country: c.String("country")}
+	if r.Secret == "" || !secret.Printable(r.Secret) {
+		return usage("--secret-file must hold the secret key, on one line")
+	}
+	if name := c.String("authorities"); name != "" {
+		pem, err := readInput(c, name)
+		if err != nil {
+			return err
+		}
+		if !x509.NewCertPool().AppendCertsFromPEM(pem) {
+			return usage("--authorities %s holds no certificate in PEM", name)
+		}
+		r.Authorities = string(pem)
+	}
+	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+		return gateway.Add(ctx, r)
+	})
+}
+
+func drainStore(c *cli.Context) error {
+	if err := arguments(c, 1, 1); err != nil {
+		return err
+	}
+	if c.Bool("cancel") && c.Bool("wait") {
+		return usage("--wait does not go with --cancel")
+	}
+	r := objects.DrainRequest{Name: c.Args().First(), Cancel: c.Bool("cancel")}
+	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+		status, err := gateway.Drain(ctx, r)
+		if err != nil || !c.Bool("wait") {
+			return status, err
+		}
+		return awaitDrain(c, gateway, r.Name, status)
+	})
+}
+
+// awaitDrain prints each change of the progress until the store is drained. A drain may take days,
+// so --timeout bounds only each request, and the wait outlasts a restart of the gateway.
+func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status objects.Status) (objects.Status, error) {
+	var previous, failures []string
+	for {
+		at := slices.IndexFunc(status.Stores, func(s objects.Store) bool { return s.Name == name })
+		if at < 0 || status.Stores[at].State == "active" {
+			return status, secret.Errorf(secret.CodeConflict,
+				"the drain of %s was cancelled, or the store was removed; see 'spikectl object store status'", name)
+		}
+		s := status.Stores[at]
+		if s.State == "drained" {
+			return status, nil
+		}
+		progress := fmt.Sprintf("%s: copies left: %d (%s)", name, s.Blobs, bytesText(uint64(s.Bytes)))
+		lines := slices.Concat([]string{progress}, status.Alarms, failures)
+		for _, line := range lines {
+			if !slices.Contains(previous, line) {
+				fmt.Fprintln(c.App.ErrWriter, line)
+			}
+		}
+		previous = lines
+		select {
+		case <-c.Context.Done():
+			return status, usage("interrupted; the drain of %s goes on", name)
+		case <-time.After(waitPause):
+		}
+		ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
+		next, err := gateway.Status(ctx)
+		cancel()
+		switch {
+		case err == nil:
+			status, failures = next, nil
+		case passes(err):
+			failures = []string{err.Error() + "; retrying"}
+		default:
+			return status, err
+		}
+	}
+}
+
+func removeStore(c *cli.Context) error {
+	if err := arguments(c, 1, 1); err != nil {
+		return err
+	}
+	r := objects.RemoveRequest{Name: c.Args().First(), Force: c.Bool("force")}
+	question := fmt.Sprintf("Remove the store %s?", r.Name)
+	if r.Force {
+		question += " Its copies are given up, and an object without another good copy is lost."
+	}
+	if err := confirm(c, question); err != nil {
+		return err
+	}
+	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+		return gateway.Remove(ctx, r)
+	})
+}
+
+// showStores prints the status that a call to the gateway returns.
+func showStores(c *cli.Context, call func(context.Context, *objects.Client) (objects.Status, error)) error {
+	return useGateway(c, func(ctx context.Context, gateway *objects.Client) error {
+		status, err := call(ctx, gateway)
+		if err != nil {
+			return err
+		}
+		return show(c, status, func(w io.Writer) { printStores(w, status) })
+	})
+}
+
+func printStores(w io.Writer, status objects.Status) {
+	rows := [][]string{{"STORE", "STATE", "HEALTH", "PROVIDER", "REGION", "COUNTRY", "COPIES", "SIZE"}}
+	for _, s := range status.Stores {
+		rows = append(rows, []string{s.Name, s.State, s.Health, s.Provider, s.Region, s.Country,
+			fmt.Sprint(s.Blobs), bytesText(uint64(s.Bytes))})
+	}
+	table(w, rows...)
+	fmt.Fprintln(w, "\nProviders, regions and countries are as declared; the gateway cannot verify them.")
+	fmt.Fprintln(w, "Blobs due for a repair or a move:", status.Due)
+	for _, alarm := range status.Alarms {
+		fmt.Fprintln(w, "ALARM:", alarm)
+	}
+}
