@@ -30,7 +30,7 @@ import (
 var programs string
 
 func TestMain(m *testing.M) {
-	testscript.Main(suite{m}, map[string]func(){"spikectl": func() {
+	testscript.Main(suite{m}, map[string]func(){"spike-gateway": fakeGateway, "versitygw": fakeStore, "spikectl": func() {
 		os.Exit(cli.Main(context.Background(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 	}})
 }

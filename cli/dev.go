@@ -160,6 +160,16 @@ func devEnv(c *cli.Context) error {
 	for _, of := range []string{"NEXUS", "KEEPER", "PILOT", "BOOTSTRAP", "LITE_WORKLOAD"} {
 		variables = append(variables, variable{"SPIKE_TRUST_ROOT_" + of, localcluster.TrustDomain})
 	}
+	if shape.Objects {
+		variables = append(variables, []variable{
+			{"SPIKE_GATEWAY_URLS", shape.Control()},
+			{"AWS_ENDPOINT_URL_S3", shape.S3()},
+			{"AWS_CA_BUNDLE", remote.AuthorityFile()},
+			{"AWS_DEFAULT_REGION", "us-east-1"},
+			{"AWS_CONFIG_FILE", remote.ProfileFile()},
+			{"AWS_PROFILE", devcluster.Profile},
+		}...)
+	}
 	document := map[string]string{}
 	for _, v := range variables {
 		document[v.name] = v.value
@@ -269,8 +279,8 @@ func devProcess(op string) cli.ActionFunc {
 		defer cancel()
 		for _, p := range list {
 			serves := ""
-			if op == "start" && strings.HasPrefix(p.Name, "nexus-") && c.Duration("wait") > 0 {
-				if serves = " and serves"; remote.AwaitPeer(ctx, p.Name) != nil {
+			if op == "start" && !strings.HasPrefix(p.Name, "keeper-") && c.Duration("wait") > 0 {
+				if serves = " and serves"; remote.Await(ctx, p) != nil {
 					serves = "; it does not serve yet: see 'spikectl dev status'"
 				}
 			}

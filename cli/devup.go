@@ -28,6 +28,7 @@ func upFlags() []cli.Flag {
 		&cli.IntFlag{Name: "peers", Value: 3, Usage: "`NUMBER` of Nexus peers"},
 		&cli.IntFlag{Name: "keepers", Value: 3, Usage: "`NUMBER` of Keepers"},
 		&cli.IntFlag{Name: "base-port", Value: devcluster.DefaultBasePort, Usage: "first `PORT`; nexus-I has its API at it + 10·(I-1), keeper-I the next, then the peer link and the metrics; 0 finds free ones"},
+		&cli.BoolFlag{Name: "objects", Usage: "also start the S3 gateway and five small stores"},
 		&cli.BoolFlag{Name: "detach", Usage: "return when the cluster serves, and leave it running"},
 		&cli.BoolFlag{Name: "demo", Usage: "a guided tour: kill the leader, kill every peer, and see it all come back"},
 		&cli.DurationFlag{Name: "wait", Value: 90 * time.Second, Usage: "`DURATION` that the cluster may take until it serves"},
@@ -43,7 +44,7 @@ func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options,
 	if err != nil {
 		return o, err
 	}
-	o = devcluster.Options{Dir: c.String("dir"), BasePort: devcluster.KeepPorts, Binaries: filepath.Dir(self), Say: say}
+	o = devcluster.Options{Dir: c.String("dir"), BasePort: devcluster.KeepPorts, Binaries: filepath.Dir(self), Objects: c.Bool("objects"), Say: say}
 	for _, n := range []struct {
 		flag string
 		to   *int
@@ -75,6 +76,8 @@ func devUp(c *cli.Context) error {
 	switch {
 	case c.Bool("demo") && c.Bool("detach"):
 		return usage("--demo stops its cluster at the end: it does not go with --detach")
+	case c.Bool("demo") && o.Objects:
+		return usage("the tour is about secrets: --demo does not go with --objects")
 	case c.Bool("demo"):
 		return devDemo(c, o)
 	case c.Bool("detach"):
@@ -138,6 +141,9 @@ func devDetach(c *cli.Context, say func(string, ...any)) error {
 		if c.IsSet(name) {
 			args = append(args, "--"+name, strconv.Itoa(c.Int(name)))
 		}
+	}
+	if c.Bool("objects") {
+		args = append(args, "--objects")
 	}
 	supervisor := exec.Command(self, args...)
 	supervisor.ExtraFiles = []*os.File{theirs} // descriptor 3 in the supervisor
@@ -295,4 +301,7 @@ Try this, in another shell:
   SPIFFE_ENDPOINT_SOCKET=$(%[1]s dev identity add workload/acme%[2]s) %[1]s secret get tenants/acme/db
   %[1]s dev kill %[3]s%[2]s && %[1]s status && %[1]s dev start %[3]s%[2]s
 `, self, dir, status.Leader)
+	if c.Bool("objects") {
+		fmt.Fprintf(w, "  aws s3 mb s3://photos && aws s3 ls\n  %s object store status\n", self)
+	}
 }

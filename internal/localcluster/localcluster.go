@@ -116,10 +116,16 @@ func (c *Cluster) child(program, name, address string, args ...string) (*process
 	if err != nil {
 		return nil, err
 	}
+	return c.NewChild(filepath.Join(c.options.Binaries, program), name, address, append(args, socket)...), nil
+}
+
+// NewChild creates a process that logs into the cluster's directory, and ends with the cluster.
+// The caller starts it.
+func (c *Cluster) NewChild(binary, name, address string, args ...string) *process.Child {
 	// As a variable, because programs of an earlier version refuse flags that they do not know.
 	env := []string{"SPIKE_DEVELOPMENT=true"}
-	return &process.Child{Name: name, Env: env, Address: "https://" + address, Binary: filepath.Join(c.options.Binaries, program),
-		Args: append(args, socket), LogFile: filepath.Join(c.options.Dir, "logs", name+".log"), Spawner: c.spawner}, nil
+	return &process.Child{Name: name, Env: env, Address: "https://" + address, Binary: binary,
+		Args: args, LogFile: filepath.Join(c.options.Dir, "logs", name+".log"), Spawner: c.spawner}
 }
 
 // Start starts the Keepers, then the peers.

@@ -32,6 +32,9 @@ func (s *Supervisor) BringUp(ctx context.Context) (client.Status, error) {
 		}
 	}()
 	status, err := s.bringUp(ctx)
+	if err == nil && s.options.Objects {
+		err = s.bringUpObjects(ctx)
+	}
 	if err != nil {
 		if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
 			err = cause

@@ -58,6 +58,8 @@ type Shape struct {
 	Sockets string `json:"sockets"`
 	// Identities are the SPIFFE paths that the user added. They are served again after each start.
 	Identities []string `json:"identities,omitempty"`
+	// Objects is set if the latest start included the S3 gateway and its stores.
+	Objects bool `json:"objects,omitempty"`
 }
 
 // Ports of peer i and Keeper i, relative to BasePort + 10·(i-1). With the default base port,
@@ -67,7 +69,10 @@ const (
 	portKeeper
 	portPeer
 	portMetrics
-	portStep = 10
+	portStore   // of store i
+	portS3      // of the gateway, with i = 1
+	portControl // likewise
+	portStep    = 10
 )
 
 func (s Shape) address(i, what int) string {
@@ -94,6 +99,13 @@ func (s Shape) ports() (list [][2]string) {
 	}
 	for i := 1; i <= s.Keepers; i++ {
 		list = append(list, [2]string{s.address(i, portKeeper), fmt.Sprintf("keeper-%d", i)})
+	}
+	if s.Objects {
+		for i, store := range stores {
+			list = append(list, [2]string{s.address(i+1, portStore), "the store " + store.name})
+		}
+		list = append(list, [2]string{s.address(1, portS3), "the S3 port of the gateway"},
+			[2]string{s.address(1, portControl), "the control port of the gateway"})
 	}
 	return list
 }
@@ -143,18 +155,23 @@ const (
 
 func (s Shape) save(dir string) error { return writeJSON(filepath.Join(dir, shapeFile), s) }
 
-// writeJSON replaces a file atomically.
+// writeJSON is writeFile for a JSON document.
 func writeJSON(name string, value any) error {
 	raw, err := json.MarshalIndent(value, "", "  ")
 	if err != nil {
 		return err
 	}
+	return writeFile(name, append(raw, '\n'))
+}
+
+// writeFile replaces a file atomically.
+func writeFile(name string, content []byte) error {
 	file, err := os.CreateTemp(filepath.Dir(name), ".new-*") // mode 0600
 	if err != nil {
 		return err
 	}
 	defer os.Remove(file.Name())
-	_, err = file.Write(append(raw, '\n'))
+	_, err = file.Write(content)
 	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
 		return err
 	}

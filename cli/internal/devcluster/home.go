@@ -94,6 +94,7 @@ func (h *home) settle(o Options) error {
 			*n.have = n.want
 		}
 	}
+	h.shape.Objects = o.Objects
 	if o.BasePort != KeepPorts {
 		h.shape.BasePort = o.BasePort
 	}

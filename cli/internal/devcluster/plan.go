@@ -39,6 +39,11 @@ func (s *Supervisor) plan(ctx context.Context) (err error) {
 	if err := s.local.Plan(keepers, peers); err != nil {
 		return err
 	}
+	if shape.Objects {
+		if err := s.planObjects(); err != nil {
+			return err
+		}
+	}
 	for _, c := range s.children() {
 		c.Changed, c.Died = s.record, s.mourn
 	}

@@ -25,6 +25,8 @@ type Options struct {
 	BasePort int
 	// Passing means that BasePort is for this run only. An existing directory keeps its recorded ports.
 	Passing bool
+	// Objects adds the S3 gateway and its stores to this run.
+	Objects bool
 	// Binaries is the directory of the programs nexus and keeper.
 	Binaries string
 	// Say prints a message for the user. It must be safe for concurrent use.
@@ -39,6 +41,9 @@ type Supervisor struct {
 	control net.Listener
 	served  sync.WaitGroup // running requests of the control socket
 
+	// The processes of Options.Objects. Open sets them, and BringUp starts them.
+	stores, gateways []*process.Child
+
 	mu       sync.Mutex // guards the fields below, and the files of shape and run
 	shape    Shape
 	closing  bool
@@ -49,7 +54,7 @@ type Supervisor struct {
 	down     chan struct{}
 }
 
-// Open locks the directory, and starts the authority and all processes. BringUp then waits
+// Open locks the directory, and starts the authority, Keepers and peers. BringUp then waits
 // until the cluster serves.
 func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 	for _, name := range []string{"nexus", "keeper"} {
@@ -81,7 +86,7 @@ func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 
 // children returns all processes, peers first.
 func (s *Supervisor) children() []*process.Child {
-	return slices.Concat(s.local.Peers, s.local.Keepers)
+	return slices.Concat(s.local.Peers, s.local.Keepers, s.stores, s.gateways)
 }
 
 func (s *Supervisor) find(name string) (*process.Child, error) {
@@ -222,7 +227,7 @@ func (s *Supervisor) mourn(c *process.Child, how string) {
 // cluster.
 func (s *Supervisor) Down() <-chan struct{} { return s.down }
 
-// Close stops everything: first the peers, then the Keepers, and the authority last. So the
+// Close stops everything: the gateway, the stores, the peers, the Keepers, the authority. So the
 // peers can hand over leadership and finish their requests while the others still serve them.
 // Closing hurry stops the processes by force.
 func (s *Supervisor) Close(hurry <-chan struct{}) error {
@@ -235,6 +240,8 @@ func (s *Supervisor) Close(hurry <-chan struct{}) error {
 	s.mu.Unlock()
 	var errs []error
 	if s.local != nil {
+		// The gateway needs the stores and the peers to save its catalogue.
+		errs = append(errs, stopAll(s.gateways, hurry), stopAll(s.stores, hurry))
 		errs = append(errs, stopAll(s.local.Peers, hurry), stopAll(s.local.Keepers, hurry))
 	}
 	if s.control != nil {

@@ -1,0 +1,102 @@
+package devcluster
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+// The files of a cluster with objects, relative to its directory.
+const (
+	objectsDir      = "objects"
+	authorityFile   = objectsDir + "/authority.pem"
+	certificateFile = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
+	keyFile         = objectsDir + "/key.pem"
+	profileFile     = objectsDir + "/aws-config"
+	registeredFile  = objectsDir + "/registered" // present once the gateway's secrets were created
+)
+
+// Profile is the name of the AWS profile in ProfileFile.
+const Profile = "spike-dev"
+
+// ProfileFile returns the path of an AWS configuration that gets its credentials from spikectl.
+func (r *Remote) ProfileFile() string { return filepath.Join(r.dir, profileFile) }
+
+// AuthorityFile returns the path of the certificate that S3 clients must trust.
+func (r *Remote) AuthorityFile() string { return filepath.Join(r.dir, authorityFile) }
+
+// prepareObjects writes the AWS profile, and creates the directories and certificates if needed.
+func (h *home) prepareObjects(spikectl string) error {
+	dirs := []string{h.path(objectsDir), h.path(gatewayName)}
+	for _, store := range stores {
+		dirs = append(dirs, h.path("stores", store.name))
+	}
+	for _, dir := range dirs {
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return err
+		}
+	}
+	// The profile names no socket, so that each caller keeps its own identity.
+	profile := fmt.Appendf(nil, "[profile %s]\nregion = us-east-1\n"+
+		"credential_process = '%s' object credentials\n", Profile, strings.ReplaceAll(spikectl, "'", `'\''`))
+	if err := writeFile(h.path(profileFile), profile); err != nil {
+		return err
+	}
+	if _, err := os.Stat(h.path(authorityFile)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return h.certify()
+}
+
+// keepStoreKey returns the secret key of a store, and creates it at the first call.
+func (h *home) keepStoreKey(store string) (string, error) {
+	name := h.path(objectsDir, store+".key")
+	key, err := os.ReadFile(name)
+	if errors.Is(err, fs.ErrNotExist) {
+		key = []byte(rand.Text())
+		err = writeFile(name, key)
+	}
+	return string(key), err
+}
+
+// certify creates an authority and one certificate for the loopback interface. It discards the
+// authority's key, so that a client that trusts the authority trusts no other host.
+func (h *home) certify() error {
+	signer, signerErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err := errors.Join(signerErr, keyErr); err != nil {
+		return err
+	}
+	from, until := time.Now().Add(-time.Hour), time.Now().AddDate(10, 0, 0)
+	authority := &x509.Certificate{Subject: pkix.Name{CommonName: "SPIKE HA development stores"},
+		NotBefore: from, NotAfter: until, SubjectKeyId: []byte(rand.Text()),
+		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	leaf := &x509.Certificate{Subject: pkix.Name{CommonName: "localhost"}, NotBefore: from, NotAfter: until,
+		DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
+	authorityDER, authorityErr := x509.CreateCertificate(rand.Reader, authority, authority, signer.Public(), signer)
+	leafDER, leafErr := x509.CreateCertificate(rand.Reader, leaf, authority, key.Public(), signer)
+	keyDER, keyErr := x509.MarshalPKCS8PrivateKey(key)
+	if err := errors.Join(authorityErr, leafErr, keyErr); err != nil {
+		return err
+	}
+	write := func(name, kind string, der []byte) error {
+		return writeFile(h.path(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
+	}
+	err := errors.Join(write(keyFile, "PRIVATE KEY", keyDER), write(certificateFile, "CERTIFICATE", leafDER))
+	if err != nil {
+		return err
+	}
+	return write(authorityFile, "CERTIFICATE", authorityDER) // last, because it marks the set as whole
+}

@@ -1,0 +1,236 @@
+package devcluster
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/internal/localcluster"
+	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+const (
+	gatewayName = "gateway" // the name of the gateway's process and of its directory
+	storeAccess = "gateway" // the access key id at every store
+	idPrefix    = "spiffe://" + localcluster.TrustDomain
+)
+
+// stores are the S3 stores of a cluster with objects. Their places are invented.
+var stores = []struct{ name, provider, region, country string }{
+	{"de-1", "alpha", "frankfurt", "DE"},
+	{"de-2", "beta", "berlin", "DE"},
+	{"ch-1", "gamma", "zurich", "CH"},
+	{"fr-1", "delta", "paris", "FR"},
+	{"us-1", "epsilon", "virginia", "US"},
+}
+
+// S3 returns the address of the gateway's S3 port.
+func (s Shape) S3() string { return "https://" + s.address(1, portS3) }
+
+// Control returns the address of the gateway's control port.
+func (s Shape) Control() string { return "https://" + s.address(1, portControl) }
+
+// findProgram returns the path of a program in dir, or else in PATH.
+func findProgram(dir, name string) (string, error) {
+	for _, candidate := range []string{filepath.Join(dir, name), name} {
+		if path, err := exec.LookPath(candidate); err == nil {
+			return path, nil
+		}
+	}
+	return "", fmt.Errorf("the program %s is neither next to spikectl (in %s) nor in PATH: "+
+		"build it with 'make gateway'", name, dir)
+}
+
+// planObjects prepares the files and the processes of the stores and the gateway.
+func (s *Supervisor) planObjects() error {
+	gatewayProgram, err := findProgram(s.options.Binaries, "spike-gateway")
+	if err != nil {
+		return err
+	}
+	storeProgram, err := findProgram(s.options.Binaries, "versitygw")
+	if err != nil {
+		return err
+	}
+	if err := s.home.prepareObjects(filepath.Join(s.options.Binaries, "spikectl")); err != nil {
+		return err
+	}
+	certificate, key := s.home.path(certificateFile), s.home.path(keyFile)
+	for i, store := range stores {
+		password, err := s.home.keepStoreKey(store.name)
+		if err != nil {
+			return err
+		}
+		address := s.shape.address(i+1, portStore)
+		child := s.local.NewChild(storeProgram, store.name, address, "--port", address,
+			"--cert", certificate, "--key", key, "--keep-alive", "--quiet",
+			"posix", s.home.path("stores", store.name))
+		child.Env = append(child.Env, "ROOT_ACCESS_KEY_ID="+storeAccess, "ROOT_SECRET_ACCESS_KEY="+password)
+		s.stores = append(s.stores, child)
+	}
+	socket, err := s.local.Authority.Add(identity.GatewayPath)
+	if err != nil {
+		return err
+	}
+	address := s.shape.address(1, portS3)
+	s.gateways = append(s.gateways, s.local.NewChild(gatewayProgram, gatewayName, address,
+		"--address", strings.Join(s.shape.APIs(), ","), "--trust-root", localcluster.TrustDomain,
+		"--socket", socket, "--data-dir", s.home.path(gatewayName),
+		"--listen", address, "--control-listen", s.shape.address(1, portControl),
+		"--tls-cert", certificate, "--tls-key", key))
+	return nil
+}
+
+// bringUpObjects starts the gateway last, because it needs its secrets and its stores at once.
+func (s *Supervisor) bringUpObjects(ctx context.Context) error {
+	s.options.Say("starting %d stores …", len(stores))
+	for _, store := range s.stores {
+		if err := store.Start(); err != nil {
+			return err
+		}
+	}
+	if err := s.registerObjects(ctx); err != nil {
+		return fmt.Errorf("the gateway's secrets cannot be written: %w", err)
+	}
+	for _, store := range s.stores {
+		if err := awaitPort(ctx, store.Info()); err != nil {
+			return err
+		}
+	}
+	s.options.Say("waiting until the gateway has probed the stores …")
+	socket, err := s.local.Authority.Add(RolePath("superuser"))
+	if err != nil {
+		return err
+	}
+	if err := s.Start(gatewayName); err != nil {
+		return err
+	}
+	return awaitGateway(ctx, socket, s.Shape(), s.gateways[0].Info())
+}
+
+// registerObjects writes the gateway's policy and secrets. It creates secrets only until that has
+// succeeded once, so that a store or a workload that the user has removed stays removed.
+func (s *Supervisor) registerObjects(ctx context.Context) error {
+	cl, done, err := s.Client(ctx, RolePath("superuser"))
+	if err != nil {
+		return err
+	}
+	defer done()
+	_, err = cl.PutPolicy(ctx, client.Policy{Name: "dev-gateway",
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: idPrefix + identity.GatewayPath},
+		Path:        secret.Pattern{Kind: secret.Prefix, Text: "objects/"},
+		Permissions: []string{"read", "list", "write"}}) // write includes deleting
+	if err != nil {
+		return err
+	}
+	authority, err := os.ReadFile(s.home.path(authorityFile))
+	if err != nil {
+		return err
+	}
+	secrets := map[string]map[string]string{"objects/workloads/dev": {
+		"spiffeid": "exact:" + idPrefix + RolePath("superuser"), "tenant": "dev", "right": "own"}}
+	for i, store := range stores {
+		password, err := s.home.keepStoreKey(store.name)
+		if err != nil {
+			return err
+		}
+		path := "objects/stores/" + store.name
+		secrets[path] = map[string]string{"endpoint": s.stores[i].Address,
+			"access": storeAccess, "secret": password, "authorities": string(authority),
+			"provider": store.provider, "region": store.region, "country": store.country}
+		if err := updateStore(ctx, cl, path, secrets[path]); err != nil {
+			return err
+		}
+	}
+	if _, err := os.Stat(s.home.path(registeredFile)); err == nil {
+		return nil
+	}
+	for path, fields := range secrets {
+		_, err := cl.Put(ctx, path, fields, new(secret.Version))
+		if err != nil && secret.CodeOf(err) != secret.CodeConflict { // a conflict: it exists
+			return err
+		}
+	}
+	return writeFile(s.home.path(registeredFile), nil)
+}
+
+// updateStore writes the current endpoint and authority into the secret of a store. It keeps the
+// fields that the gateway has added. A secret with another key is about a store of the user's.
+func updateStore(ctx context.Context, cl *client.Client, path string, want map[string]string) error {
+	have, answer, err := cl.Get(ctx, path, 0)
+	if secret.CodeOf(err) == secret.CodeNotFound {
+		return nil
+	}
+	if err != nil || have["secret"] != want["secret"] {
+		return err
+	}
+	next := maps.Clone(have)
+	next["endpoint"], next["authorities"] = want["endpoint"], want["authorities"]
+	if !maps.Equal(next, have) {
+		_, err = cl.Put(ctx, path, next, &answer.Version)
+	}
+	return err
+}
+
+// awaitPort waits until a process accepts connections.
+func awaitPort(ctx context.Context, p process.Info) error {
+	return localcluster.Poll(ctx, func() error {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", strings.TrimPrefix(p.Address, "https://"))
+		if err != nil {
+			return fmt.Errorf("%s does not listen; its log is %s", p.Name, p.Log)
+		}
+		return conn.Close()
+	})
+}
+
+// awaitGateway waits until the gateway listens on both ports, and has probed all stores.
+func awaitGateway(ctx context.Context, socket string, shape Shape, p process.Info) error {
+	if err := awaitPort(ctx, p); err != nil {
+		return err
+	}
+	source, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: 30 * time.Second,
+		Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		return err
+	}
+	defer source.Close()
+	cl := objects.NewClient([]string{shape.Control()}, source.Client(identity.Gateway(localcluster.TrustDomain)))
+	defer cl.Close()
+	return localcluster.Poll(ctx, func() error {
+		status, err := cl.Status(ctx)
+		if err != nil {
+			return fmt.Errorf("the gateway gives no status: %w; its log is %s", secret.Reveal(err), p.Log)
+		}
+		for _, store := range status.Stores {
+			if store.State == "probing" {
+				return fmt.Errorf("the gateway still probes %s; its log is %s", store.Name, p.Log)
+			}
+		}
+		return nil
+	})
+}
+
+// Await waits until a peer or the gateway serves, or until another process listens.
+func (r *Remote) Await(ctx context.Context, p process.Info) error {
+	switch {
+	case strings.HasPrefix(p.Name, "nexus-"):
+		return r.AwaitPeer(ctx, p.Name)
+	case p.Name != gatewayName:
+		return awaitPort(ctx, p)
+	}
+	socket, shape, err := r.Socket(RolePath("superuser"))
+	if err != nil {
+		return err
+	}
+	return awaitGateway(ctx, socket, shape, p)
+}
