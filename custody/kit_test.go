@@ -3,6 +3,7 @@ package custody_test
 import (
 	"bytes"
 	"context"
+	"errors"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -39,12 +40,14 @@ type peer struct {
 type world struct {
 	log     *log
 	keepers []*memory
+	roster  atomic.Pointer[keeper.Roster] // current members, set by the test
 }
 
 func newWorld(t *testing.T) *world {
 	w := &world{log: &log{machine: fsm.New(fsm.Options{})}}
+	w.roster.Store(&keeper.Roster{})
 	for _, name := range []string{"keeper-1", "keeper-2", "keeper-3"} {
-		w.keepers = append(w.keepers, &memory{name: name, shares: map[seal.Slot][]byte{}})
+		w.keepers = append(w.keepers, &memory{world: w, name: name, shares: map[seal.Slot][]byte{}})
 	}
 	if _, err := replica.New(w.log, w.log.machine, time.Now).Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: bytes.Repeat([]byte{1}, 16), Incarnation: 1,
 		Settings: &fsmpb.Settings{MaxVersions: 10, StateLimitBytes: 1 << 30, WireRecovery: true, WindowEntries: 1 << 10}}}}); err != nil {
@@ -119,7 +122,7 @@ func (w *world) lose() {
 	}
 }
 
-func (p *peer) Roster() keeper.Roster { return keeper.Roster{} }
+func (p *peer) Roster() keeper.Roster { return *p.world.roster.Load() }
 
 func (p *peer) Leader() (custody.Holder, bool) { return custody.Holder{}, false }
 func (p *peer) Others() []string               { return nil }
@@ -176,10 +179,18 @@ func (c calls) Handle(kind string, h func(context.Context, []byte) ([]byte, erro
 
 // memory is a Keeper in memory.
 type memory struct {
-	name   string
-	mu     sync.Mutex // guards shares
+	world *world
+	name  string
+	down  atomic.Bool // the Keeper neither gives nor proves its share
+
+	mu     sync.Mutex // guards the fields below
 	shares map[seal.Slot][]byte
+	roster keeper.Roster
+	// onSettle, if set, replaces the next call of Settle. The Keeper learns the roster that it returns.
+	onSettle func() (keeper.Roster, error)
 }
+
+var errDown = errors.New("it does not answer")
 
 // restart drops the shares.
 func (m *memory) restart() {
@@ -198,6 +209,9 @@ func (m *memory) Place(_ context.Context, slot seal.Slot, share []byte) error {
 }
 
 func (m *memory) Fetch(_ context.Context, slot seal.Slot) ([]byte, error) {
+	if m.down.Load() {
+		return nil, errDown
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if share, ok := m.shares[slot]; ok {
@@ -206,9 +220,17 @@ func (m *memory) Fetch(_ context.Context, slot seal.Slot) ([]byte, error) {
 	return nil, seal.ErrNoShare
 }
 
-func (m *memory) Settle(_ context.Context, _ seal.ClusterRef, set [16]byte, _ uint64) error {
+func (m *memory) Settle(_ context.Context, _ seal.ClusterRef, set [16]byte, _ uint64) (err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if instead := m.onSettle; instead != nil {
+		m.onSettle = nil
+		m.roster, err = instead()
+		return err
+	}
+	if r := *m.world.roster.Load(); r.Index > m.roster.Index {
+		m.roster = r
+	}
 	for slot := range m.shares {
 		if slot.Set != set {
 			delete(m.shares, slot)

@@ -268,13 +268,19 @@ func (s *Seal) settleNew(ctx context.Context, ledger Ledger, p *proposal) {
 
 // settle tells the Keepers that the committed set of st is the current one. A failure does no harm:
 // a Keeper returns a pending share too, and Refill settles again.
-func (s *Seal) settle(ctx context.Context, st State, keepers []Keeper) {
-	s.each(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
-		if err := k.Settle(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
+//
+// It returns for each Keeper whether it confirmed.
+func (s *Seal) settle(ctx context.Context, st State, keepers []Keeper) (confirmed []bool) {
+	confirmed = make([]bool, len(keepers))
+	s.each(ctx, keepers, func(ctx context.Context, i int, k Keeper) {
+		err := k.Settle(ctx, st.Cluster, st.Committed.ID, st.Index)
+		if err != nil {
 			s.log.Warn("a Keeper was not told that its share is current; the next refill does it", "keeper", k.Name(), "error", err)
 		}
+		confirmed[i] = err == nil
 	})
 	failpoint.Hit(failpoint.SealSettleAfter)
+	return confirmed
 }
 
 // each calls f for all Keepers concurrently and waits. Each call has the configured deadline.

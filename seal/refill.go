@@ -96,14 +96,17 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 		s.log.Info("refilling a Keeper", "keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
 		return r
 	})
-	var settled []Keeper
+	var good []Keeper
+	var theirs []*KeeperReport
 	shareholders, _ := assign(st.Committed, keepers)
 	for i, a := range shareholders {
 		if reports[i].Health == Good {
-			settled = append(settled, a.keeper)
+			good, theirs = append(good, a.keeper), append(theirs, &reports[i])
 		}
 	}
-	s.settle(ctx, st, settled)
+	for i, confirmed := range s.settle(ctx, st, good) {
+		theirs[i].Settled = confirmed
+	}
 	failpoint.Hit(failpoint.SealRefillAfter)
 	return reports, nil
 }
