@@ -122,6 +122,7 @@ type Custody struct {
 	// leaving counts the reasons why this peer may soon lose its keys. While it is above 0, other
 	// peers do not count on them.
 	leaving atomic.Int32
+	notices *notices // removals of this peer that are in flight
 
 	mu     sync.Mutex // guards reason
 	reason string     // why this peer lacks the keys that it should have
@@ -133,6 +134,7 @@ func New(life context.Context, cfg Config) (*Custody, error) {
 	c := &Custody{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, door: cfg.Door, log: cfg.Logger, now: cfg.Now, life: life,
 		collector: seal.NewCollector(), wake: make(chan struct{}, 1)}
 	c.keepers = &keepers{life: life, list: cfg.Keepers, replica: cfg.Replica, seal: cfg.Seal, log: cfg.Logger, now: cfg.Now, contact: make(map[string]time.Time)}
+	c.notices = &notices{now: cfg.Now, expiry: make(map[string]time.Time)}
 	if err := c.findMark(); err != nil {
 		return nil, err
 	}
@@ -143,6 +145,7 @@ func New(life context.Context, cfg Config) (*Custody, error) {
 func (c *Custody) Serve() {
 	peers.Serve(c.cfg.Link, callSeal, c.sealHere)
 	peers.Serve(c.cfg.Link, callProve, c.proveHere)
+	peers.Serve(c.cfg.Link, callNotice, c.notices.receive)
 	peers.Serve(c.cfg.Link, callShare, c.collectHere)
 	peers.Serve(c.cfg.Link, callWake, func(context.Context, struct{}) (struct{}, error) { c.Wake(); return struct{}{}, nil })
 }
@@ -189,7 +192,12 @@ func (c *Custody) Wake() {
 func (c *Custody) Leaves() { c.leaving.Add(1) }
 
 // Leaving reports whether this peer may soon lose its keys.
-func (c *Custody) Leaving() bool { return c.leaving.Load() > 0 }
+//
+// A notice counts only while the peer serves. Otherwise its report would show no sign of its keys,
+// and the check of the removal would find nothing to lose.
+func (c *Custody) Leaving() bool {
+	return c.leaving.Load() > 0 || c.notices.hasAny() && !c.door.Sealed()
+}
 
 // DropCollected wipes the collected recovery shares. In a running cluster, only the leader collects
 // them.

@@ -15,6 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/turns"
+	"github.com/spike-ha/spike-ha/peers"
 	"github.com/spike-ha/spike-ha/replica"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"
@@ -41,7 +42,10 @@ type world struct {
 	log     *log
 	keepers []*memory
 	roster  atomic.Pointer[keeper.Roster] // current members, set by the test
+	ahead   atomic.Int64                  // nanoseconds by which the test has advanced the clock
 }
+
+func (w *world) now() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) }
 
 func newWorld(t *testing.T) *world {
 	w := &world{log: &log{machine: fsm.New(fsm.Options{})}}
@@ -69,7 +73,7 @@ func (w *world) start(t *testing.T, dir string) *peer {
 	var err error
 	p.Custody, err = custody.New(life, custody.Config{ID: "nexus-1", Dir: dir, Replica: replica.New(w.log, w.log.machine, time.Now), Seal: p.seal, Keepers: keepers,
 		Door: p.door, Members: p, Link: calls{}, Turns: &p.turns, Incarnation: func() uint64 { return 1 }, Barred: func() error { return nil }, BeforeOpening: nothing, MayInitialise: nothing,
-		KeeperInterval: time.Hour, Now: time.Now, Logger: slog.New(slog.DiscardHandler)})
+		KeeperInterval: time.Hour, Now: w.now, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -171,7 +175,10 @@ func (d *door) OfOwnAccord(_, _, _, _ string, act func() error) error {
 // calls delivers the calls of a peer to itself.
 type calls map[string]func(context.Context, []byte) ([]byte, error)
 
-func (c calls) Call(ctx context.Context, _, kind string, payload []byte) ([]byte, error) {
+func (c calls) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
+	if to != "nexus-1" && to != peers.Leader {
+		return nil, errDown
+	}
 	return c[kind](ctx, payload)
 }
 

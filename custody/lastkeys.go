@@ -14,21 +14,13 @@ import (
 
 // The root key exists in the memory of the peers, and as shares in the memory of the Keepers. Only
 // recovery files, which people keep, outlast both. Every operation that takes keys from peers calls
-// MayDrop first.
+// mayDrop first.
 
 // reasonLastKeys is the reason of a refusal that only force overrides.
 const reasonLastKeys = "last_keys"
 
-// MayDrop returns an error if the cluster could not be unsealed again after some peers have lost
+// mayDrop returns an error if the cluster could not be unsealed again after some peers have lost
 // their keys. These are the peers for which leaves returns true.
-func (c *Custody) MayDrop(ctx context.Context, leaves func(id string) bool) error {
-	st, err := c.ledger().State(ctx)
-	if err != nil {
-		return replica.Unavailable(err)
-	}
-	return c.mayDrop(ctx, st, leaves)
-}
-
 func (c *Custody) mayDrop(ctx context.Context, st seal.State, leaves func(id string) bool) error {
 	lost := c.lostWithout(ctx, st, leaves)
 	if lost == "" {
@@ -117,7 +109,9 @@ func (c *Custody) proven(ctx context.Context, holders []Holder, set [16]byte) pr
 		return p
 	}
 	for _, h := range holders {
-		if h.ID == c.cfg.ID || h.ShareSet != hex.EncodeToString(set[:]) {
+		// A peer that leaves does not report its share set, but can still verify proofs.
+		hasKeys := h.ShareSet == hex.EncodeToString(set[:]) || h.ShareSet == "" && h.Serves
+		if h.ID == c.cfg.ID || !hasKeys {
 			continue
 		}
 		if p, err := peers.Ask[[16]byte, proof](ctx, c.cfg.Link, h.ID, callProve, set); err == nil {

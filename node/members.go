@@ -32,12 +32,11 @@ func (m members) Demote(ctx context.Context, q client.MemberRequest) error {
 // Remove removes a member. Without Force it refuses to remove the last peer with keys, because
 // a removed peer drops them.
 func (m members) Remove(ctx context.Context, q client.MemberRequest) error {
-	if !q.Force {
-		if err := m.n.custody.MayDrop(ctx, func(id string) bool { return id == q.ID }); err != nil {
-			return err
-		}
+	remove := func(ctx context.Context) error { return memberError(q.ID, m.n.cluster.Remove(ctx, q.ID)) }
+	if q.Force {
+		return remove(ctx)
 	}
-	return memberError(q.ID, m.n.cluster.Remove(ctx, q.ID))
+	return m.n.custody.Remove(ctx, q.ID, remove)
 }
 
 func (m members) Transfer(ctx context.Context, q client.MemberRequest) error {
