@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/node"
 	"github.com/spike-ha/spike-ha/node/nodetest"
 	"github.com/spike-ha/spike-ha/seal"
@@ -188,6 +189,49 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// A recovery is undone after the recovered peer has told all Keepers its members. The peer that was
+// left out still gets its keys. In TestStates of package cli, timing decides whether the Keepers were told.
+func TestUndoneRecoveryGetsItsKeys(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 2})
+	put(t, c.Client(nodetest.Role("superuser")), "kept", "x")
+	goOnFrom := func(i int, mistaken bool) *client.Client {
+		t.Helper()
+		c.Stop(0)
+		c.Stop(1)
+		if _, _, err := node.Recover(ctx, node.Recovery{DataDir: c.DataDir(i), Address: c.PeerAddress(i), Mistaken: mistaken}); err != nil {
+			t.Fatal(err)
+		}
+		c.Start(i)
+		c.Ready()
+		return c.Client(nodetest.Role("superuser"), i)
+	}
+	// A Keeper that serves this new member has the members of the recovered cluster.
+	if err := goOnFrom(1, false).AddMember(ctx, "witness", "127.0.0.1:1"); err != nil {
+		t.Fatal(err)
+	}
+	for i := range 3 {
+		k := c.Keeper(i, "/spike/nexus/witness")
+		nodetest.Eventually(t, "the Keeper knows of the recovery", func() error {
+			held, err := k.Holds(ctx)
+			if err == nil {
+				_, err = k.Fetch(ctx, held[len(held)-1])
+			}
+			return err
+		})
+	}
+	c.Start(0)
+	nodetest.Eventually(t, "the peer that was left out stops", func() error {
+		if err := c.Node(0).Err(); !errors.Is(err, cluster.ErrSuperseded) {
+			return fmt.Errorf("its error is %v", err)
+		}
+		return nil
+	})
+	if v := get(t, goOnFrom(0, true), "kept"); v != "x" {
+		t.Errorf("read %q", v)
+	}
 }
 
 // A peer whose identity is from the development authority says so, unless it is told that it
