@@ -13,16 +13,21 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/report"
 )
 
-// attack causes one fault after the other until the run is long enough.
-func (r *run) attack(ctx context.Context) {
-	nem := r.nemesis
-	unfinished := func() bool {
-		if nem.Faults > 0 {
-			return len(r.faults) < nem.Faults
-		}
-		return r.recorder.Now() < r.cell.Length
+// needsFault reports whether an attack that has lasted so long must go on. Each attack needs one fault
+// at least, even if attempts that failed have used up its time.
+func (r *run) needsFault(lasted time.Duration) bool {
+	if r.nemesis.Faults > 0 {
+		return len(r.faults) < r.nemesis.Faults
 	}
-	for failed := 0; unfinished() && ctx.Err() == nil; {
+	return len(r.faults) == 0 || lasted < r.cell.Length
+}
+
+// attack causes one fault after the other until the run is long enough. The time in which the
+// workloads were set up does not count: on a busy machine, it can be longer than the attack.
+func (r *run) attack(ctx context.Context) {
+	nem, begin := r.nemesis, r.recorder.Now()
+	defer func() { r.attacked = r.recorder.Now() - begin }()
+	for failed := 0; r.needsFault(r.recorder.Now()-begin) && ctx.Err() == nil; {
 		r.pause(ctx, time.Second+time.Duration(r.target.Random.IntN(1000))*time.Millisecond)
 		limit, cancel := context.WithTimeout(ctx, bringUp)
 		f := report.Fault{Nemesis: nem.Name, Begin: r.recorder.Now()}

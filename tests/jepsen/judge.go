@@ -24,7 +24,8 @@ import (
 
 // suffice lets the load go on until the run means something, for more at most.
 func (r *run) suffice(ctx context.Context, l *loading) {
-	for len(r.broken) == 0 && r.recorder.Now() < r.attacked+more && !r.enough(l) {
+	end := r.recorder.Now() + more
+	for len(r.broken) == 0 && ctx.Err() == nil && r.recorder.Now() < end && !r.enough(l) {
 		r.pause(ctx, time.Second)
 	}
 }

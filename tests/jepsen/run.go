@@ -138,7 +138,6 @@ func execute(ctx context.Context, cell Cell, binaries, out string) (*report.Run,
 		return nil, err
 	}
 	r.attack(ctx)
-	r.attacked = r.recorder.Now()
 	r.suffice(ctx, loads)
 	result := r.judge(ctx, loads)
 	keep = result.Verdict != report.Passed && cell.Defect == ""
