@@ -14,7 +14,8 @@ type conn struct {
 	net.Conn
 	gate *Gate
 	from source
-	who  string // set before the connection has a place
+	line chan struct{} // see queue.line; nil if the address is preferred
+	who  string        // set before the connection has a place
 
 	// These fields belong to the goroutine of the handshake.
 	shaking  bool
@@ -24,7 +25,6 @@ type conn struct {
 	touched atomic.Int64 // time at which data was last received, or a request ended
 	busy    atomic.Bool  // whether a request is in progress
 	closed  atomic.Bool
-	known   atomic.Bool // whether the address is preferred
 	ours    atomic.Bool // whether the handshake waits for this process, and not for the client
 
 	// The mutex of the gate guards these fields.
@@ -71,9 +71,10 @@ func (c *conn) Write(b []byte) (int, error) {
 
 // compute waits until the handshake may use the processor.
 func (c *conn) compute() error {
-	slot := c.gate.computing[0]
-	if c.known.Load() {
-		slot = c.gate.computing[1]
+	slot := c.gate.computing[1]
+	if c.line != nil {
+		c.line <- struct{}{}
+		slot = c.gate.computing[0]
 	}
 	slot <- struct{}{}
 	c.slot = slot
@@ -84,9 +85,13 @@ func (c *conn) compute() error {
 }
 
 func (c *conn) rest() {
-	if c.slot != nil {
-		<-c.slot
-		c.slot = nil
+	if c.slot == nil {
+		return
+	}
+	<-c.slot
+	c.slot = nil
+	if c.line != nil {
+		<-c.line
 	}
 }
 

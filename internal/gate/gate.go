@@ -6,6 +6,8 @@
 //   - A client without an identity holds at most an unfinished handshake. There is a budget for
 //     these. When it is used up, the oldest silent one of the address with the most is dropped. So a
 //     new client always gets its turn.
+//   - Addresses take turns at the processor. A handshake does not wait for all those of another
+//     address.
 //   - A client with an identity cannot use up the open connections. Each identity has a limit, and
 //     some places are reserved for the identities that keep the cluster alive.
 //   - An open connection ends when its certificate is no longer trusted.

@@ -58,18 +58,25 @@ type unfinished struct {
 }
 
 // queue holds the handshakes of one source, the oldest first.
-type queue struct{ list.List }
+type queue struct {
+	list.List
+	// Places for the handshakes that may use the processor or wait for it. All others of the source
+	// wait for such a place first, so the sources take turns.
+	line chan struct{}
+}
 
 // add adds c. It returns the connection that must be closed, if there are too many.
 func (u *unfinished) add(c *conn) (dropped *conn) {
 	q := u.sources[c.from]
 	if q == nil {
-		q = &queue{}
+		q = &queue{line: make(chan struct{}, cap(c.gate.computing[0]))}
 		u.sources[c.from] = q
 	}
 	u.begun++
 	c.number = u.begun
-	c.known.Store(u.known[c.from] && q.Len() < head)
+	if !u.known[c.from] || q.Len() >= head {
+		c.line = q.line
+	}
 	c.turn = q.PushBack(c)
 	u.total++
 	if u.total > u.limit {
