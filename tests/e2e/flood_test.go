@@ -5,7 +5,9 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -81,7 +83,14 @@ func BenchmarkFlood(b *testing.B) {
 
 // BenchmarkPorts measures what others see of a flood at all ports: the requests of a client on a
 // connection from before and on new ones, the status for an operator, and the time until a
-// restarted peer has its keys. It reports the ratios to the times without a flood.
+// restarted peer has its keys. It reports two kinds of ratios:
+//
+//   - "ratio" compares with the times without a flood.
+//   - "control-ratio" compares with the times while the same flood hits another cluster on this
+//     machine. The processors are as busy then, but the ports of the measured cluster are free.
+//
+// The control includes the processor time that a cluster spends on the flood. So the benchmark also
+// reports the cores that the flood takes in its generator and in the cluster.
 func BenchmarkPorts(b *testing.B) {
 	c := broken(b, harness.Options{Voters: 3, Keepers: 3})
 	honest, operator := honestClient(c), c.client(harness.Superuser)
@@ -90,6 +99,10 @@ func BenchmarkPorts(b *testing.B) {
 	b.Cleanup(func() { source.Close() })
 	fresh := web(source)
 	fresh.Transport.(*http.Transport).DisableKeepAlives = true
+	// fresh has the address of the flood, which is the worst case. apart has its own.
+	apart := web(source)
+	apart.Transport.(*http.Transport).DisableKeepAlives = true
+	apart.Transport.(*http.Transport).DialContext = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 3)}}).DialContext
 	victim := (c.leader(operator) + 1) % 3
 	asked := (victim + 1) % 3
 	measure := func(n int, do func(n int) error) (p50, p99 float64) {
@@ -102,6 +115,11 @@ func BenchmarkPorts(b *testing.B) {
 		slices.Sort(times)
 		return times[len(times)/2], times[len(times)*99/100]
 	}
+	restart := func(cl *http.Client) error {
+		c.must(c.Peer(victim).Kill())
+		c.must(c.Peer(victim).Start())
+		return harness.Poll(ctx, func() error { return readOnce(cl, c.APIs(victim)[0]) })
+	}
 	kinds := []struct {
 		name string
 		n    int
@@ -109,28 +127,71 @@ func BenchmarkPorts(b *testing.B) {
 	}{
 		{"kept", 2000, func(n int) error { return honest(c.APIs(asked)[0], n) }},
 		{"new", 500, func(int) error { return readOnce(fresh, c.APIs(asked)[0]) }},
+		{"new-apart", 500, func(int) error { return readOnce(apart, c.APIs(asked)[0]) }},
 		{"status", 50, func(int) error { _, err := status(operator); return err }},
-		{"restart", 5, func(int) error {
-			c.must(c.Peer(victim).Kill())
-			c.must(c.Peer(victim).Start())
-			return harness.Poll(ctx, func() error { return readOnce(fresh, c.APIs(victim)[0]) })
-		}},
+		{"restart", 5, func(int) error { return restart(fresh) }},
+		{"restart-apart", 5, func(int) error { return restart(apart) }},
 	}
-	quiet := map[string][2]float64{}
-	for _, k := range kinds {
-		p50, p99 := measure(k.n, k.do)
-		quiet[k.name] = [2]float64{p50, p99}
+	type times struct{ p50, p99 float64 }
+	measureAll := func() map[string]times {
+		all := map[string]times{}
+		for _, k := range kinds {
+			p50, p99 := measure(k.n, k.do)
+			all[k.name] = times{p50, p99}
+		}
+		return all
 	}
-	f, err := c.Flood(ctx)
-	c.must(err)
-	defer f.Stop()
-	c.eventually("the flood has begun", f.Begun)
-	for _, k := range kinds {
-		p50, p99 := measure(k.n, k.do)
-		b.ReportMetric(quiet[k.name][0], "ms-p50-quiet-"+k.name)
-		b.ReportMetric(p50/quiet[k.name][0], "p50-ratio-"+k.name)
-		b.ReportMetric(p99/quiet[k.name][1], "p99-ratio-"+k.name)
+	other := broken(b, harness.Options{Voters: 3, Keepers: 3})
+	measureFlooding := func(target *brokenCluster) map[string]times {
+		f, err := target.Flood(ctx)
+		c.must(err)
+		defer f.Stop()
+		c.eventually("the flood has begun", f.Begun)
+		// Both floods get this time to become steady. The figures of the last one are reported.
+		generator, cluster := target.busyCores(5 * time.Second)
+		b.ReportMetric(generator, "cores-generator")
+		b.ReportMetric(cluster, "cores-cluster")
+		return measureAll()
 	}
+	quiet, control, flooded := measureAll(), measureFlooding(other), measureFlooding(c)
+	for name, t := range flooded {
+		b.ReportMetric(quiet[name].p50, "ms-p50-quiet-"+name)
+		b.ReportMetric(t.p50/quiet[name].p50, "p50-ratio-"+name)
+		b.ReportMetric(t.p99/quiet[name].p99, "p99-ratio-"+name)
+		b.ReportMetric(t.p50/control[name].p50, "p50-control-ratio-"+name)
+		b.ReportMetric(t.p99/control[name].p99, "p99-control-ratio-"+name)
+	}
+}
+
+// busyCores measures for a while how many cores this process and the cluster keep busy.
+func (c *brokenCluster) busyCores(while time.Duration) (own, cluster float64) {
+	var pids []int
+	for i := range c.Peers() {
+		pid, _, _ := c.Peer(i).Running()
+		pids = append(pids, pid)
+	}
+	for i := range c.Keepers() {
+		pid, _, _ := c.Keeper(i).Running()
+		pids = append(pids, pid)
+	}
+	begin, oursBefore, theirsBefore := time.Now(), cpuTime(os.Getpid()), cpuTime(pids...)
+	time.Sleep(while)
+	took := time.Since(begin).Seconds()
+	return (cpuTime(os.Getpid()) - oursBefore).Seconds() / took, (cpuTime(pids...) - theirsBefore).Seconds() / took
+}
+
+// cpuTime returns the processor time that some processes have used.
+func cpuTime(pids ...int) (sum time.Duration) {
+	for _, pid := range pids {
+		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		_, rest, _ := strings.Cut(string(text), ") ")
+		if fields := strings.Fields(rest); len(fields) > 12 {
+			user, _ := strconv.Atoi(fields[11])
+			system, _ := strconv.Atoi(fields[12])
+			sum += time.Duration(user+system) * 10 * time.Millisecond // a tick of the system
+		}
+	}
+	return sum
 }
 
 // honestClient returns a function that makes one request at a time, sometimes a write, without
