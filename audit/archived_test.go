@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/iotest"
 
 	"github.com/spike-ha/spike-ha/audit"
 )
@@ -195,4 +196,18 @@ func TestClosedFilesStayClosed(t *testing.T) {
 		t.Errorf("%d to %d, %v", first, last, err)
 	}
 	find(t, "the log", verify(t, dir, nil), "")
+}
+
+// A download that breaks off is an error, and says nothing about the log.
+func TestArchivedCopyThatBreaksOff(t *testing.T) {
+	t.Parallel()
+	lost := errors.New("the store is away")
+	for _, begin := range []string{"", "no record\n"} {
+		part := audit.Part{Name: "1/1-2", Incarnation: 1, First: 1, Last: 2, Read: func(read func(io.Reader) error) error {
+			return read(io.MultiReader(bytes.NewBufferString(begin), iotest.ErrReader(lost)))
+		}}
+		if _, err := audit.VerifyArchived("nexus-1", []audit.Part{part}, 1, nil); !errors.Is(err, lost) {
+			t.Errorf("after %q: %v", begin, err)
+		}
+	}
 }

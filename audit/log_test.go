@@ -1,7 +1,9 @@
 package audit_test
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -101,5 +103,42 @@ func TestReconcileWithoutAnAnchor(t *testing.T) {
 	}
 	if ok, err := log.Reconcile(anchor); ok || !errors.Is(err, os.ErrNotExist) || log.Count() != 4 {
 		t.Error(ok, err, log.Count())
+	}
+}
+
+// Open cuts nothing off and begins no new chain when it cannot read the last file, or cannot keep
+// the records behind a hole. It succeeds once the obstacle is gone.
+func TestOpenThatCannotResume(t *testing.T) {
+	t.Parallel()
+	for _, obstacle := range []string{"the last file", "the copy"} {
+		dir := t.TempDir()
+		log := open(t, dir, 0)
+		fill(t, log, 3)
+		log.Close()
+		path, broken := files(t, dir)[0], filepath.Join(dir, "audit-00000000000000000005.jsonl")
+		var before []byte
+		edit(t, path, func(b []byte) []byte {
+			if obstacle == "the copy" {
+				broken = fmt.Sprintf("%s.torn-at-%d", path, len(b))
+				b = append(append(b, make([]byte, 4096)...), "behind the hole\n"...)
+			}
+			before = b
+			return b
+		})
+		if err := os.Symlink("none/none", broken); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"}); !errors.Is(err, os.ErrNotExist) {
+			t.Fatalf("%s: %v", obstacle, err)
+		}
+		if after, err := os.ReadFile(path); err != nil || !bytes.Equal(before, after) {
+			t.Errorf("%s: the log was changed: %v", obstacle, err)
+		}
+		if err := os.Remove(broken); err != nil {
+			t.Fatal(err)
+		}
+		if log = open(t, dir, 0); log.Count() != 4 {
+			t.Errorf("%s: %d records", obstacle, log.Count())
+		}
 	}
 }

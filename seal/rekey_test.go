@@ -301,7 +301,11 @@ func TestRekeyRefuses(t *testing.T) {
 		return err
 	}
 	refused("cancelled", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
-	w.beforeCommit = nil
+	// A rekey that was cancelled before it reads the keyring does not try to commit.
+	w.afterBegin = func() error { _, err := seal.Cancel(ctx, w.ledger); return err }
+	w.beforeCommit = func() error { t.Error("a cancelled rekey tries to commit"); return nil }
+	refused("cancelled early", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
+	w.afterBegin, w.beforeCommit = nil, nil
 	if set, err := seal.Cancel(ctx, w.ledger); err != nil || set != [16]byte{} {
 		t.Errorf("nothing to cancel: %x, %v", set, err)
 	}

@@ -157,6 +157,7 @@ func badTars(t testing.TB) map[string][]byte {
 		"an absolute one": made(t, file("/"+aSnapshot)),
 		"a link":          with(func(h *tar.Header) { h.Typeflag, h.Linkname, h.Size = tar.TypeSymlink, "/etc/passwd", 0 }),
 		"a hard link":     with(func(h *tar.Header) { h.Typeflag, h.Linkname, h.Size = tar.TypeLink, aSegment, 0 }),
+		"a linked file":   with(func(h *tar.Header) { h.Linkname = "/etc/passwd" }),
 		"a directory":     with(func(h *tar.Header) { h.Typeflag, h.Size = tar.TypeDir, 0 }),
 		"a device":        with(func(h *tar.Header) { h.Typeflag, h.Size = tar.TypeChar, 0 }),
 		"records of PAX":  with(func(h *tar.Header) { h.Format, h.PAXRecords = tar.FormatPAX, map[string]string{"SPIKE.x": "y"} }),

@@ -128,7 +128,7 @@ func TestChangesAreDecidedOnTheConfiguration(t *testing.T) {
 // A peer ends only when a higher incarnation has replaced its own.
 func TestWhatDoesNotSupersede(t *testing.T) {
 	t.Parallel()
-	log := &fakeLog{conf: configuration([]string{"n1"}, nil)}
+	log := &fakeLog{conf: configuration([]string{"n1"}, []string{"n3"})}
 	ms, dir := aMember(t, log)
 	own, incarnation, _ := ms.Identity()
 	foreign := own
@@ -142,6 +142,7 @@ func TestWhatDoesNotSupersede(t *testing.T) {
 	compareIncarnation("n1", own[:], incarnation-1, incarnation)
 	compareIncarnation("n1", own[:], incarnation+1, incarnation-1) // recovered independently of this incarnation
 	compareIncarnation("n2", own[:], incarnation+1, incarnation)   // not a member
+	compareIncarnation("n3", own[:], incarnation+1, incarnation)   // a learner
 	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_STARTED || log.failed != nil {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}
