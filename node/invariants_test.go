@@ -135,9 +135,14 @@ func TestInvariant2SealedPeersKeepTheQuorum(t *testing.T) {
 	if h := c.Node(follower).Health(); !h.Sealed {
 		t.Fatal("a peer unsealed without any Keeper")
 	}
-	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	// The client asks a sealed peer until its time is up. Its handshake must not count towards that time.
+	asking := c.Client(nodetest.Role("superuser"), follower)
+	if _, err := asking.Health(ctx, 0); err != nil {
+		t.Fatal(err)
+	}
+	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if _, _, err := c.Client(nodetest.Role("superuser"), follower).Get(short, "a/b", 0); secret.CodeOf(err) != secret.CodeSealed {
+	if _, _, err := asking.Get(short, "a/b", 0); secret.CodeOf(err) != secret.CodeSealed {
 		t.Fatalf("the sealed peer answered %v, not that it is sealed", err)
 	}
 	c.StartKeeper(0) // empty: the unsealed leader refills them

@@ -157,9 +157,8 @@ func TestInvariant6RefusedIsNeverMade(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := cl.Status(ctx); err != nil { // the client now begins with the first peer
-			t.Fatal(err)
-		}
+		// Status would move on to the second peer after a slow handshake, and no request would be held.
+		nodetest.Eventually(t, "a connection to the first peer", func() error { _, err := cl.StatusOf(ctx, 0); return err })
 		release := h.begin()
 		if _, err := test.ask(ctx, cl); secret.CodeOf(err) != test.want {
 			t.Errorf("%s: %v, want %s", name, err, test.want)
