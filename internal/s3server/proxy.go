@@ -33,6 +33,7 @@ const (
 	Denied         Fault = "403 AccessDenied"
 	Locked         Fault = "403 AccessDenied, and why"
 	Skewed         Fault = "403 RequestTimeTooSkewed"
+	Full           Fault = "507 InsufficientStorage"
 	ResetBefore    Fault = "the connection is reset and nothing was done"
 	ResetAfter     Fault = "it was done and the connection is reset"
 	FailedAfter    Fault = "it was done and the answer is 500" // "failed but persisted"
@@ -354,6 +355,7 @@ var refusals = map[Fault]refusal{
 	NotImplemented: {status: http.StatusNotImplemented, code: "NotImplemented"},
 	Denied:         {status: http.StatusForbidden, code: "AccessDenied"},
 	Locked:         {status: http.StatusForbidden, code: "AccessDenied", message: "Access Denied because object protected by object lock."},
+	Full:           {status: http.StatusInsufficientStorage, code: "InsufficientStorage"},
 	Skewed:         {status: http.StatusForbidden, code: "RequestTimeTooSkewed"},
 	FailedAfter:    {status: http.StatusInternalServerError, code: "InternalError", after: true},
 	TakenAfter:     {status: http.StatusPreconditionFailed, code: "PreconditionFailed", after: true},

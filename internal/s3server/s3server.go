@@ -71,9 +71,10 @@ func Build() error {
 }
 
 // Start starts a server that ends with the test.
-func Start(t testing.TB) *Server {
+// env has more settings for the server's program, each as NAME=value.
+func Start(t testing.TB, env ...string) *Server {
 	t.Helper()
-	s, err := Run(t.TempDir())
+	s, err := run(t.TempDir(), env, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -83,7 +84,9 @@ func Start(t testing.TB) *Server {
 
 // Run starts a server on the loopback interface, in an empty directory. Its certificate is also
 // valid for hosts, for use by proxies.
-func Run(dir string, hosts ...net.IP) (*Server, error) {
+func Run(dir string, hosts ...net.IP) (*Server, error) { return run(dir, nil, hosts) }
+
+func run(dir string, env []string, hosts []net.IP) (*Server, error) {
 	path, err := built()
 	if err != nil {
 		return nil, err
@@ -94,7 +97,7 @@ func Run(dir string, hosts ...net.IP) (*Server, error) {
 		return nil, err
 	}
 	for range 5 { // another process may take the port before the server listens
-		if err = s.start(path, dir, cert, key); err == nil {
+		if err = s.start(path, dir, cert, key, env); err == nil {
 			return s, nil
 		}
 	}
@@ -104,7 +107,7 @@ func Run(dir string, hosts ...net.IP) (*Server, error) {
 // Close ends the server.
 func (s *Server) Close() { s.stop() }
 
-func (s *Server) start(path, dir, cert, key string) error {
+func (s *Server) start(path, dir, cert, key string, env []string) error {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
@@ -120,7 +123,7 @@ func (s *Server) start(path, dir, cert, key string) error {
 		return err
 	}
 	spawner := process.NewSpawner() // ends the server with this process, even after a crash
-	child := &process.Child{Name: program, Binary: cmd.Path, Args: cmd.Args[1:], Env: cmd.Env, LogFile: filepath.Join(dir, "log"), Spawner: spawner}
+	child := &process.Child{Name: program, Binary: cmd.Path, Args: cmd.Args[1:], Env: append(cmd.Env, env...), LogFile: filepath.Join(dir, "log"), Spawner: spawner}
 	s.stop = func() {
 		_ = child.Kill() // an error means that the server has ended already
 		spawner.Close()
