@@ -13,7 +13,7 @@ export GOEXPERIMENT ?= runtimesecret
 PROTOS  := fsm/fsmpb/fsm.proto cluster/internal/peerpb/peer.proto seal/internal/sealpb/seal.proto snapshot/internal/archivepb/archive.proto
 
 .DEFAULT_GOAL := help
-.PHONY: help build gateway dev demo test test-all test-long test-gateway test-clients test-deploy test-kubernetes spire test-minio jepsen jepsen-full jepsen-soak jepsen-must-fail bench costs bench-full bench-all fuzz lint release fmt proto pins clean
+.PHONY: help build gateway dev demo test test-all test-long test-gateway test-clients test-deploy test-kubernetes spire test-minio jepsen jepsen-full jepsen-soak jepsen-must-fail bench costs bench-full bench-gateway bench-all fuzz lint release fmt proto pins clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -40,7 +40,7 @@ LATER = $(call named,tests/slow tests/long)
 # compiler writes at the same time, and a peer then says rightly that its disk hangs.
 MEMORY := $(shell d=/dev/shm; [ "$$(df --output=avail -k $$d 2>/dev/null | tail -n 1)" -gt 4000000 ] 2>/dev/null && \
 	! grep -q " $$d .*noexec" /proc/mounts && echo $$d)
-test test-all test-long test-packages test-programs test-gateway: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
+test test-all test-long test-packages test-programs test-gateway test-clients: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
 # Compiling takes as long as testing: everything here is compiled once, with the race detector.
 test: ## the tests, with the race detector; 8 minutes at most the first time
 	@$(MAKE) --no-print-directory --keep-going test-packages test-programs
@@ -71,7 +71,7 @@ test-gateway: ## check and test the S3 gateway with real stores; 10 minutes the 
 	cd gateway && ../$(BIN)/tools/staticcheck ./...
 	$(GO) -C gateway test -race -timeout 15m ./...
 
-test-clients: ## the AWS CLI, rclone, restic, s3cmd and the tests of versitygw against the S3 gateway; those that are installed
+test-clients: ## the AWS CLI, rclone, restic, s3cmd and the tests of versitygw against the S3 gateway; SPIKE_TEST_S3TESTS=FOLDER adds ceph/s3-tests
 	SPIKE_TEST_S3=1 $(GO) -C gateway test -timeout 30m -count 1 -v -run '^TestConformance$$' .
 
 test-deploy: ## what users get to run a cluster: systemd units, images and a release; as root, with podman, and SPIRE if it is here
@@ -126,6 +126,9 @@ costs: build ## fail if a request takes more allocations, system calls or proces
 bench-full: build ## the same with failovers, restores and half a million secrets; SECRETS=n
 	$(BENCH) -full -secrets $(or $(SECRETS),500000)
 
+bench-gateway: ## the S3 gateway against one store, its memory, and catalogues of ten million objects; 10 minutes
+	$(GO) -C gateway test -p 1 -run '^$$' -bench . -benchtime 1x -timeout 60m . ./catalogue
+
 bench-all: ## the benchmarks of all packages, with memory
 	$(GO) test -run '^$$' -bench . -benchmem -timeout 60m ./...
 	$(GO) -C tests test -run '^$$' -bench . -benchmem -timeout 60m ./...
@@ -133,11 +136,11 @@ bench-all: ## the benchmarks of all packages, with memory
 # A number of executions, not a time: when its time is up, the fuzzer of Go
 # sometimes reports its own deadline as a failure.
 FUZZTIME ?= 20000x
-fuzz: ## each fuzz target for FUZZTIME executions
-	@grep -r '^func Fuzz' --include='*_test.go' . | sed -E 's|^(.*)/[^/]*:func (Fuzz[A-Za-z0-9_]*).*|\1 \2|' | sort | \
+fuzz: ## each fuzz target for FUZZTIME executions; IN='gateway/*' for those of the gateway
+	@grep -r '^func Fuzz' --include='*_test.go' --exclude-dir=gateway $(or $(IN),.) | sed -E 's|^(.*)/[^/]*:func (Fuzz[A-Za-z0-9_]*).*|\1 \2|' | sort | \
 	while read -r package target; do \
 		echo "$$package $$target"; \
-		$(GO) test -run '^$$' -fuzz "^$$target\$$" -fuzztime $(FUZZTIME) $$package </dev/null || exit 1; \
+		$(GO) -C $$package test -run '^$$' -fuzz "^$$target\$$" -fuzztime $(FUZZTIME) . </dev/null || exit 1; \
 	done
 
 lint: pins ## formatting, words, vet, staticcheck, patches that still fit, known vulnerabilities

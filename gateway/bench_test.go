@@ -2,8 +2,11 @@ package gateway_test
 
 import (
 	"bytes"
+	"encoding/pem"
 	"fmt"
 	"io"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"slices"
 	"strconv"
@@ -12,105 +15,104 @@ import (
 	"testing"
 	"time"
 
-	"github.com/aws/aws-sdk-go-v2/aws"
-	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
-
-	"github.com/spike-ha/spike-ha/internal/s3server"
 )
 
-// BenchmarkGateway compares requests through the gateway with the same ones to one of its stores. Both
-// take turns, and all processes share the machine. "rate" has the ratio of the rates.
+// medians runs calls in turn, n times, and returns the median seconds of each.
+func medians(n int, calls ...func()) (seconds []float64) {
+	times := make([][]float64, len(calls))
+	for range n {
+		for i, call := range calls {
+			begin := time.Now()
+			call()
+			times[i] = append(times[i], time.Since(begin).Seconds())
+		}
+	}
+	for _, list := range times {
+		seconds = append(seconds, slices.Sorted(slices.Values(list))[n/2])
+	}
+	return seconds
+}
+
+// BenchmarkGateway compares requests through the gateway, with three copies, to the same ones at one of
+// its stores. "rate" is the ratio of the rates. All processes share the machine.
 func BenchmarkGateway(b *testing.B) {
-	w := start(b)
-	stored := w.stores["de-1"].Client(b)
-	served := w.as("owner")
-	for _, c := range []*s3.Client{stored, served} {
-		if _, err := c.CreateBucket(b.Context(), &s3.CreateBucketInput{Bucket: aws.String("bench")}); err != nil {
-			b.Fatal(err)
-		}
+	w := newWorld(b, "de-2", "ch-1")
+	for name, s := range w.stores {
+		direct := w.describe(name)
+		direct.Endpoint = "https://" + s.Direct.Address
+		w.declare(direct)
 	}
-	put := func(c *s3.Client, key string, body []byte) {
-		if _, err := c.PutObject(b.Context(), &s3.PutObjectInput{Bucket: aws.String("bench"), Key: &key, Body: bytes.NewReader(body)}); err != nil {
-			b.Fatal(err)
-		}
-	}
+	g := w.newGateway().start(b)
+	g.createBucket(b, "blobs")
+	alone, through := w.stores["de-1"].Direct.Client(b), g.as("owner")
+	bodies := map[string][]byte{"4KiB": bytesOf(4 << 10), "64MiB": bytesOf(64 << 20)}
+	put := func(c *s3.Client, key string) { check(b, upload(c, "blobs", key, bodies[key])) }
 	get := func(c *s3.Client, key string) {
-		out, err := c.GetObject(b.Context(), &s3.GetObjectInput{Bucket: aws.String("bench"), Key: &key})
-		if err != nil {
-			b.Fatal(err)
-		}
+		out, err := c.GetObject(b.Context(), &s3.GetObjectInput{Bucket: new("blobs"), Key: &key})
+		check(b, err)
 		defer out.Body.Close()
-		if _, err := io.Copy(io.Discard, out.Body); err != nil {
-			b.Fatal(err)
-		}
+		check(b, errOf(io.Copy(io.Discard, out.Body)))
 	}
-	// timed returns the median time of do through the store and through the gateway.
-	timed := func(n int, do func(*s3.Client)) (alone, through time.Duration) {
-		var times [2][]time.Duration
-		for range n {
-			for i, c := range []*s3.Client{stored, served} {
-				begin := time.Now()
-				do(c)
-				times[i] = append(times[i], time.Since(begin))
-			}
-		}
-		slices.Sort(times[0])
-		slices.Sort(times[1])
-		return times[0][n/2], times[1][n/2]
-	}
-	small, large := bytesOf(4<<10), bytesOf(64<<20)
-	put(stored, "large", large)
-	put(served, "large", large)
-	put(served, "small", small)
-	for _, x := range []struct {
-		name string
-		n    int
-		do   func(*s3.Client)
-	}{
-		{"PUT-4KiB", 300, func(c *s3.Client) { put(c, "small", small) }},
-		{"GET-4KiB", 300, func(c *s3.Client) { get(c, "small") }},
-		{"PUT-64MiB", 7, func(c *s3.Client) { put(c, "large", large) }},
-		{"GET-64MiB", 15, func(c *s3.Client) { get(c, "large") }},
-	} {
-		b.Run(x.name, func(b *testing.B) {
-			alone, through := timed(x.n, x.do)
-			b.ReportMetric(float64(alone)/float64(through), "rate")
-			b.ReportMetric(through.Seconds()*1e3, "ms")
-			b.ReportMetric(0, "ns/op")
+	measure := func(method, key string, n int, do func(*s3.Client, string)) {
+		b.Run(method+"-"+key, func(b *testing.B) {
+			seconds := medians(n, func() { do(alone, key) }, func() { do(through, key) })
+			b.ReportMetric(seconds[0]/seconds[1], "rate")
+			b.ReportMetric(seconds[1]*1e9, "ns/op")
 		})
 	}
-	b.Run("GET-4KiB-one-store-dead", func(b *testing.B) {
-		_, before := timed(300, func(c *s3.Client) { get(c, "small") })
-		w.stores["ch-1"].Do(s3server.Rule{Fault: s3server.ResetBefore})
-		defer w.stores["ch-1"].Do()
-		get(served, "small")
-		_, after := timed(300, func(c *s3.Client) { get(c, "small") })
-		b.ReportMetric(float64(before)/float64(after), "rate")
-		b.ReportMetric(0, "ns/op")
-	})
-	// Bodies of any length must need no more memory than the buffers have, 64 MiB here.
-	b.Run("memory-8-uploads-of-256MiB", func(b *testing.B) {
-		var all sync.WaitGroup
-		for i := range 8 {
-			all.Go(func() {
-				_, err := w.as("owner", s3.WithAPIOptions(v4.SwapComputePayloadSHA256ForUnsignedPayloadMiddleware)).PutObject(b.Context(), &s3.PutObjectInput{
-					Bucket: aws.String("bench"), Key: aws.String(fmt.Sprint("huge", i)), Body: io.LimitReader(zeros{}, 256<<20), ContentLength: aws.Int64(256 << 20)})
-				if err != nil && code(err) != "SlowDown" { // all buffers were in use for too long
-					b.Error(err)
-				}
-			})
-		}
-		all.Wait()
-		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", w.process.Process.Pid))
-		if err != nil {
-			b.Fatal(err)
-		}
-		_, peak, _ := strings.Cut(string(status), "VmHWM:")
-		kib, _ := strconv.Atoi(strings.Fields(peak)[0])
-		b.ReportMetric(float64(kib)/1024, "MiB")
-		b.ReportMetric(0, "ns/op")
-	})
+	measure("PUT", "4KiB", 500, put)
+	measure("PUT", "64MiB", 5, put)
+	measure("GET", "4KiB", 1000, get)
+	measure("GET", "64MiB", 21, get)
+	w.stores["ch-1"].Direct.Close()
+	measure("one-store-dead-GET", "4KiB", 1000, get)
+	measure("one-store-dead-GET", "64MiB", 21, get)
+}
+
+// BenchmarkMemory sends eight uploads of 5 GiB at once to slow stores, and reports the gateway's peak.
+func BenchmarkMemory(b *testing.B) {
+	w := newWorld(b)
+	for _, name := range []string{"de-1", "de-2", "ch-1"} {
+		server := httptest.NewTLSServer(&forgetfulStore{})
+		b.Cleanup(server.Close)
+		r := w.describe("de-1")
+		r.Name, r.Region, r.Endpoint = name, name, server.URL
+		r.Authorities = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
+		w.declare(r)
+	}
+	g := w.newGateway().start(b)
+	g.createBucket(b, "huge")
+	var all sync.WaitGroup
+	for i := range 8 {
+		all.Go(func() {
+			if err := upload(g.as("owner", unsignedBody), "huge", fmt.Sprint(i), nil, func(in *s3.PutObjectInput) {
+				in.Body, in.ContentLength = io.LimitReader(zeros{}, 5<<30), new(int64(5<<30))
+			}); err != nil {
+				b.Error(err)
+			}
+		})
+	}
+	all.Wait()
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", g.child.Info().PID))
+	check(b, err)
+	_, peak, _ := strings.Cut(string(status), "VmHWM:")
+	kib, _ := strconv.Atoi(strings.Fields(peak)[0])
+	b.ReportMetric(float64(kib)/1024, "MiB")
+}
+
+// forgetfulStore answers late, and keeps only the first bytes of each object. That passes a probe.
+type forgetfulStore struct{ kept sync.Map }
+
+func (s *forgetfulStore) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.Method == http.MethodPut {
+		first, _ := io.ReadAll(io.LimitReader(r.Body, 64))
+		s.kept.Store(r.URL.Path, first)
+		time.Sleep(100 * time.Millisecond)
+		io.Copy(io.Discard, r.Body)
+	} else if first, ok := s.kept.Load(r.URL.Path); ok && r.Method == http.MethodGet {
+		http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(first.([]byte)))
+	}
 }
 
 type zeros struct{}

@@ -3,6 +3,9 @@ package gateway_test
 import (
 	"bytes"
 	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -11,6 +14,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
 )
 
 // programs are the S3 clients that people use, and what they do with the bucket "clients". Their
@@ -52,62 +58,34 @@ var programs = map[string]string{
 		s3 del --recursive --force s3://clients/`,
 }
 
-// TestConformance lets the programs that people use, and the tests of versitygw, work with a gateway. It
+// shell runs a script with an access key in its environment.
+func (g *instance) shell(t *testing.T, id, dir, script string, env ...string) []byte {
+	ctx, cancel := context.WithTimeout(t.Context(), 25*time.Minute)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "bash", "-exc", script)
+	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), env, []string{"AWS_ACCESS_KEY_ID=" + id, "AWS_SECRET_ACCESS_KEY=" + secretOf(id),
+		"AWS_ENDPOINT_URL=https://" + g.address(), "AWS_DEFAULT_REGION=us-east-1", "AWS_CA_BUNDLE=" + g.stores["de-1"].CA})
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Errorf("%v\n%s", err, out)
+	}
+	return out
+}
+
+// TestConformance lets the programs that people use, and two suites of others, work with a gateway. It
 // is a tier of its own: "make test-clients" runs it.
 func TestConformance(t *testing.T) {
 	if os.Getenv("SPIKE_TEST_S3") == "" {
 		t.Skip("make test-clients runs it")
 	}
-	w := start(t)
-	w.key("suite", "suite", "own")
-	w.key("clients", "clients", "own")
-	run := func(t *testing.T, id, dir, script string, env ...string) []byte {
-		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Minute)
-		defer cancel()
-		cmd := exec.CommandContext(ctx, "bash", "-exc", script)
-		cmd.Dir, cmd.Env = dir, append(os.Environ(), append(env, "AWS_ACCESS_KEY_ID="+id, "AWS_SECRET_ACCESS_KEY=the secret of "+id, "AWS_ENDPOINT_URL=https://"+w.address, "AWS_DEFAULT_REGION=us-east-1")...)
-		out, err := cmd.CombinedOutput()
-		if err != nil {
-			t.Errorf("%v\n%s", err, out)
-		}
-		return out
+	w := newWorld(t, "de-2", "ch-1")
+	for _, id := range []string{"suite", "main", "alt", "tenant"} {
+		w.key(id, id, "own")
 	}
-
-	t.Run("versitygw", func(t *testing.T) {
-		// The suite itself ends with a panic at a case for checksums in lists, about in the middle.
-		out := run(t, "suite", "../tools/s3", `go build -o "$PROGRAMS" tool
-			unset AWS_CA_BUNDLE
-			cd "$PROGRAMS" # it calls itself there
-			./versitygw test --allow-insecure --endpoint $AWS_ENDPOINT_URL full-flow || true`, "PROGRAMS="+t.TempDir()+"/")
-		var passed []string
-		for _, found := range regexp.MustCompile(`PASS \x1b\[0m(\S+)`).FindAllSubmatch(out, -1) {
-			passed = append(passed, string(found[1]))
-		}
-		slices.Sort(passed)
-		passed = slices.Compact(passed)
-		file := "testdata/conformance"
-		known, err := os.ReadFile(file)
-		if err != nil && os.Getenv("SPIKE_TEST_UPDATE") == "" {
-			t.Fatal(err)
-		}
-		for name := range strings.FieldsSeq(string(known)) {
-			if !slices.Contains(passed, name) {
-				t.Errorf("%s has passed before", name)
-			}
-		}
-		t.Logf("%d cases pass, %d did before", len(passed), len(strings.Fields(string(known))))
-		if os.Getenv("SPIKE_TEST_UPDATE") != "" {
-			if err := os.WriteFile(file, []byte(strings.Join(passed, "\n")+"\n"), 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if err := os.WriteFile(filepath.Join(t.ArtifactDir(), "versitygw.log"), out, 0o644); err != nil {
-			t.Error(err)
-		}
-	})
-
-	bundle := "AWS_CA_BUNDLE=" + w.stores["de-1"].CA
-	run(t, "clients", t.TempDir(), "aws s3 mb s3://clients", bundle)
+	g := w.newGateway().start(t)
+	t.Run("versitygw", g.runVersitygw)
+	t.Run("s3-tests", g.runS3Tests)
+	g.createBucket(t, "clients")
 	for program, script := range programs {
 		t.Run(program, func(t *testing.T) {
 			if _, err := exec.LookPath(program); err != nil {
@@ -116,14 +94,79 @@ func TestConformance(t *testing.T) {
 			dir := t.TempDir()
 			for name, content := range map[string][]byte{"big": bytesOf(17 << 20), "tree/a b+c": bytesOf(10), "tree/dir/ü": bytes.Repeat([]byte("x"), 70000), "tree/empty": nil} {
 				file := filepath.Join(dir, name)
-				if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
-					t.Fatal(err)
-				}
-				if err := os.WriteFile(file, content, 0o600); err != nil {
-					t.Fatal(err)
-				}
+				check(t, os.MkdirAll(filepath.Dir(file), 0o700))
+				check(t, os.WriteFile(file, content, 0o600))
 			}
-			run(t, "clients", dir, script, bundle)
+			g.shell(t, "owner", dir, script)
 		})
+	}
+}
+
+// runVersitygw runs the suite of versitygw. That suite calls ./versitygw to create users, and finds a
+// script there that creates access keys instead.
+func (g *instance) runVersitygw(t *testing.T) {
+	users := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		user := regexp.MustCompile(`create-user -a (\S+) -s (\S+) -r (admin|userplus|user)$`).FindStringSubmatch(r.FormValue("line"))
+		if user == nil {
+			w.WriteHeader(http.StatusNotImplemented)
+			return
+		}
+		grant := map[string][2]string{"admin": {"suite", "own"}, "userplus": {user[1], "own"}, "user": {user[1], "read"}}[user[3]]
+		g.put("keys/"+user[1], "secret", user[2], "tenant", grant[0], "right", grant[1])
+		c := g.with(aws.Credentials{AccessKeyID: user[1], SecretAccessKey: user[2]})
+		if len(user[2]) >= 16 {
+			becomes(t, "", func() error { return errOf(c.ListBuckets(r.Context(), &s3.ListBucketsInput{})) })
+		}
+	}))
+	defer users.Close()
+	dir := t.TempDir()
+	check(t, os.WriteFile(filepath.Join(dir, "versitygw"), []byte("#!/bin/sh\nexec curl -sf --data-urlencode \"line=$*\" "+users.URL), 0o700))
+	out := g.shell(t, "suite", "../tools/s3", `suite=$(go tool -n versitygw)
+		unset AWS_CA_BUNDLE
+		cd "$DIR"
+		"$suite" test --allow-insecure --endpoint $AWS_ENDPOINT_URL full-flow --versioning-enabled || true`, "DIR="+dir)
+	compare(t, "versitygw", out, `PASS \x1b\[0m(\S+)`)
+}
+
+// runS3Tests runs ceph/s3-tests, without the cases for Ceph's extensions and for whole features that the
+// gateway lacks.
+func (g *instance) runS3Tests(t *testing.T) {
+	dir := os.Getenv("SPIKE_TEST_S3TESTS")
+	if dir == "" {
+		t.Skip("NOT TESTED: SPIKE_TEST_S3TESTS does not name a folder with ceph/s3-tests")
+	}
+	host, port, _ := strings.Cut(g.address(), ":")
+	config := fmt.Sprintf("[DEFAULT]\nhost=%s\nport=%s\nis_secure=True\nssl_verify=False\napi_name=\n[fixtures]\nbucket prefix=ceph-{random}-\n", host, port)
+	for section, id := range map[string]string{"s3 main": "main", "s3 alt": "alt", "s3 tenant": "tenant", "iam": "main", "iam root": "main", "iam alt root": "alt"} {
+		config += fmt.Sprintf("[%s]\nsecret_key=%s\naccess_key=%s\nuser_id=%[3]s\ndisplay_name=%[3]s\ntenant=%[3]s\nemail=%[3]s@example.org\n", section, secretOf(id), id)
+	}
+	file := filepath.Join(t.TempDir(), "s3tests.conf")
+	check(t, os.WriteFile(file, []byte(config), 0o600))
+	out := g.shell(t, "main", dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short s3tests/functional/test_s3.py \
+		-m 'not (fails_on_aws or lifecycle or encryption or bucket_encryption or sse_s3 or bucket_logging or cloud_transition or cloud_restore)' || true`, "S3TEST_CONF="+file)
+	compare(t, "s3-tests", out, `::(\S+) PASSED`)
+}
+
+// compare fails the test if a case of the baseline has not passed. With SPIKE_TEST_UPDATE set, it adds
+// the other cases that passed. It never takes one out.
+func compare(t *testing.T, suite string, out []byte, pass string) {
+	check(t, os.WriteFile(filepath.Join(t.ArtifactDir(), suite+".log"), out, 0o644))
+	var passed []string
+	for _, found := range regexp.MustCompile(pass).FindAllSubmatch(out, -1) {
+		passed = append(passed, string(found[1]))
+	}
+	file := filepath.Join("testdata", suite)
+	text, err := os.ReadFile(file)
+	check(t, err)
+	baseline := strings.Fields(string(text))
+	for _, name := range baseline {
+		if !slices.Contains(passed, name) {
+			t.Errorf("%s has passed before", name)
+		}
+	}
+	t.Logf("%d cases pass, and the baseline has %d names", len(passed), len(baseline))
+	if os.Getenv("SPIKE_TEST_UPDATE") != "" {
+		all := slices.Compact(slices.Sorted(slices.Values(append(passed, baseline...))))
+		check(t, os.WriteFile(file, []byte(strings.Join(all, "\n")+"\n"), 0o644))
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/internal/race"
+	"github.com/spike-ha/spike-ha/node/nodetest"
 )
 
 // The commands of docs/objects.md work in their order, with the AWS CLI.
@@ -43,9 +44,9 @@ func TestTutorial(t *testing.T) {
 		commands, _, _ := strings.Cut(block, "```")
 		script += commands
 	}
-	for _, port := range []string{"9460", "9461", "9462", "9463"} {
-		script = strings.ReplaceAll(script, port, freePort(t))
-	}
+	l := nodetest.Listen(t, "127.0.0.1:0") // for the one program that cannot choose a port by itself
+	script = strings.ReplaceAll(script, "127.0.0.1:9461", l.Addr().String())
+	l.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute) // some commands are repeated until they succeed
 	defer cancel()
 	shell := exec.CommandContext(ctx, "bash", "-c", "trap 'kill -9 $(cat *.pid) || true; spikectl dev down || true' EXIT\ntrap 'exit 1' TERM\n"+script)

@@ -9,6 +9,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,7 +20,10 @@ import (
 	"github.com/anishathalye/porcupine"
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 
+	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 	"github.com/spike-ha/spike-ha/internal/s3server"
 	"github.com/spike-ha/spike-ha/node/nodetest"
 )
@@ -115,8 +119,18 @@ func decidable(history []porcupine.Operation) (left []porcupine.Operation) {
 	return left
 }
 
-// do sends a request. ok is false if nothing has happened, which the answer SlowDown promises.
-func do(ctx context.Context, c *s3.Client, r request) (answer string, ok bool) {
+// history is what clients have seen.
+type history struct {
+	began    time.Time
+	answered atomic.Int64
+	versions sync.Map // the request of each acknowledged PUT, by the id of its version
+
+	mu         sync.Mutex // guards operations
+	operations []porcupine.Operation
+}
+
+// send sends a request. ok is false if nothing has happened, which the answer SlowDown promises.
+func (h *history) send(ctx context.Context, c *s3.Client, r request) (answer string, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
 	defer cancel()
 	var err error
@@ -142,7 +156,10 @@ func do(ctx context.Context, c *s3.Client, r request) (answer string, ok bool) {
 		} else if r.when != "" {
 			in.IfMatch = aws.String(fmt.Sprintf(`"%x"`, md5.Sum([]byte(r.when))))
 		}
-		_, err = c.PutObject(ctx, in)
+		var out *s3.PutObjectOutput
+		if out, err = c.PutObject(ctx, in); err == nil {
+			h.versions.Store(*out.VersionId, r)
+		}
 	}
 	switch known := code(err); {
 	case err == nil:
@@ -155,93 +172,106 @@ func do(ctx context.Context, c *s3.Client, r request) (answer string, ok bool) {
 	return unknown, true
 }
 
-// TestHistory kills the gateway, and lets stores die, lie and hang, while clients change a few objects.
-func TestHistory(t *testing.T) {
-	w := start(t)
-	w.store("ch-2", "p5", "east", "CH")
-	w.restart()
-	if _, err := w.as("owner").CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: aws.String("history")}); err != nil {
-		t.Fatal(err)
+// do sends a request, and records it.
+func (h *history) do(ctx context.Context, client int, c *s3.Client, r request) (answer string, ok bool) {
+	call := time.Since(h.began)
+	if answer, ok = h.send(ctx, c, r); !ok {
+		return "", false
 	}
-	var (
-		mu       sync.Mutex // guards history
-		history  []porcupine.Operation
-		answered atomic.Int64
-		clients  sync.WaitGroup
-		began    = time.Now()
-	)
+	back := int64(time.Since(h.began))
+	if answer == unknown { // it may happen at any time from now on
+		back = math.MaxInt64
+	} else if r.kind == http.MethodPut {
+		h.answered.Add(1)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.operations = append(h.operations, porcupine.Operation{ClientId: client, Input: r, Call: int64(call), Output: answer, Return: back})
+	return answer, true
+}
+
+var historyKeys = []string{"a", "b", "c"}
+
+// runClient sends random requests to one gateway until stopped ends.
+func (h *history) runClient(stopped context.Context, id int, g *instance) {
+	seen := map[string]string{} // last content that this client has read
+	for n := 0; stopped.Err() == nil; n++ {
+		r := request{key: historyKeys[rand.IntN(len(historyKeys))], kind: http.MethodPut, body: fmt.Sprintf("%d of client %d", n, id)}
+		switch rand.IntN(8) {
+		case 0:
+			r.kind, r.body = http.MethodDelete, ""
+		case 1, 2, 3:
+			r.kind, r.body = http.MethodGet, ""
+		case 4, 5:
+			r.when = seen[r.key]
+		}
+		if answer, ok := h.do(context.Background(), id, g.as("owner"), r); !ok || answer == unknown {
+			time.Sleep(50 * time.Millisecond) // as clients do
+		} else if r.kind == http.MethodGet {
+			seen[r.key] = answer
+		}
+	}
+}
+
+// TestHistory lets clients change a few objects through two gateways. Meanwhile stores die, freeze, lie
+// and fill up, gateways are killed and frozen, and the database crashes.
+func TestHistory(t *testing.T) {
+	database, stores := testkit.StartPostgres(t), []string{"de-1", "de-2", "ch-1", "ch-2"}
+	w := newWorld(t, "de-2", "ch-1", "ch-2", "us-1")
+	w.put("database", "url", database.Database(t))
+	gateways := []*instance{w.newGateway().start(t), w.newGateway().start(t)}
+	g := gateways[0]
+	g.createBucket(t, "history")
+	check(t, errOf(g.as("owner").PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{Bucket: new("history"),
+		VersioningConfiguration: &types.VersioningConfiguration{Status: "Enabled"}})))
+
+	h := &history{began: time.Now()}
+	var clients sync.WaitGroup
+	defer clients.Wait()
 	stopped, stop := context.WithCancel(t.Context())
 	defer stop()
-	keys := []string{"a", "b", "c"}
 	for id := range 6 {
-		c := w.as("owner")
-		clients.Go(func() {
-			seen := map[string]string{} // last content that this client has read
-			for n := 0; stopped.Err() == nil; n++ {
-				r := request{key: keys[rand.IntN(len(keys))], kind: http.MethodPut, body: fmt.Sprintf("%d of client %d", n, id)}
-				switch rand.IntN(8) {
-				case 0:
-					r.kind, r.body = http.MethodDelete, ""
-				case 1, 2, 3:
-					r.kind, r.body = http.MethodGet, ""
-				case 4, 5:
-					r.when = seen[r.key]
-				}
-				call := time.Since(began)
-				answer, ok := do(t.Context(), c, r)
-				back := int64(time.Since(began))
-				if !ok {
-					time.Sleep(10 * time.Millisecond) // as clients do
-					continue
-				}
-				if answer == unknown { // it may happen at any time from now on
-					back = math.MaxInt64
-				} else {
-					answered.Add(1)
-				}
-				if r.kind == http.MethodGet {
-					seen[r.key] = answer
-				}
-				mu.Lock()
-				history = append(history, porcupine.Operation{ClientId: id, Input: r, Call: int64(call), Output: answer, Return: back})
-				mu.Unlock()
-			}
-		})
+		clients.Go(func() { h.runClient(stopped, id, gateways[id%2]) })
 	}
-	stores := []string{"de-1", "de-2", "ch-1", "ch-2"}
-	faults := []s3server.Fault{s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Internal, s3server.Hang, s3server.HangInBody, s3server.Short, s3server.Flipped, s3server.Torn}
-	rand.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
-	for round, fault := range faults {
-		proxy := w.stores[stores[rand.IntN(len(stores))]]
-		proxy.Do(s3server.Rule{Fault: fault})
-		if round%3 == 1 {
-			w.restart()
+	faults := []s3server.Fault{s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Full, s3server.Skewed,
+		s3server.Hang, s3server.HangInBody, s3server.Short, s3server.Flipped, s3server.Torn}
+	for round, i := range rand.Perm(len(faults)) {
+		progress := func() {
+			until := h.answered.Load() + 15
+			eventually(t, "clients get answers", func() error { return expect(h.answered.Load() >= until, "the fault: %s", faults[i]) })
 		}
-		until := answered.Load() + 100
-		nodetest.Eventually(t, "clients get answers while a store fails", func() error {
-			if n := answered.Load(); n < until {
-				return fmt.Errorf("%d instead of %d; the fault: %s", n, until, fault)
-			}
-			return nil
-		})
-		proxy.Do()
+		w.harm(s3server.Rule{Fault: faults[i]}, stores[round%len(stores)])
+		progress()
+		switch victim := gateways[round%2]; round {
+		case 1, 6:
+			check(t, victim.child.Kill())
+			victim.start(t)
+		case 3, 8:
+			database.Crash()
+			database.Start()
+		case 5:
+			check(t, victim.child.Freeze())
+			progress()
+			check(t, victim.child.Thaw())
+		}
+		progress()
 	}
+	w.heal()
 	stop()
 	clients.Wait()
-
-	last := map[string]string{}
-	for _, key := range keys {
-		r := request{key: key, kind: http.MethodGet}
-		call := time.Since(began)
-		answer, ok := do(t.Context(), w.as("reader"), r)
-		if !ok {
-			t.Fatalf("%s cannot be read after all faults have ended", key)
-		}
-		last[key] = answer
-		history = append(history, porcupine.Operation{ClientId: 99, Input: r, Call: int64(call), Output: answer, Return: int64(time.Since(began))})
+	await(t, g.control(nodetest.Role("operator")), "de-1", func(all objects.Status, _ objects.Store) bool { return all.Due == 0 })
+	for _, key := range historyKeys {
+		_, ok := h.do(t.Context(), 6, g.as("reader"), request{key: key, kind: http.MethodGet})
+		check(t, expect(ok, "%s cannot be read after all faults have ended", key))
 	}
-	checked := decidable(history)
-	t.Logf("%d requests in %s, %d of them checked", len(history), time.Since(began).Round(time.Second), len(checked))
+	h.checkOrder(t)
+	h.checkCopies(t, g, stores)
+	w.checkResidency(t)
+}
+
+func (h *history) checkOrder(t *testing.T) {
+	checked := decidable(h.operations)
+	t.Logf("%d requests in %s, %d of them checked", len(h.operations), time.Since(h.began).Round(time.Second), len(checked))
 	switch result, info := porcupine.CheckOperationsVerbose(object, checked, time.Minute); result {
 	case porcupine.Illegal:
 		file := t.ArtifactDir() + "/history.html"
@@ -249,33 +279,27 @@ func TestHistory(t *testing.T) {
 	case porcupine.Unknown:
 		t.Error("no order was found in time")
 	}
+}
 
-	// Each store with a copy is enough.
-	for key, want := range last {
-		if want == none {
-			continue
-		}
-		copies := 0
-		for _, alone := range stores {
-			for _, name := range stores {
-				if name != alone {
-					w.stores[name].Do(s3server.Rule{Fault: s3server.ResetBefore, Method: http.MethodGet})
-				}
+// checkCopies reads every acknowledged version from each store alone. Three must have it.
+func (h *history) checkCopies(t *testing.T, g *instance, stores []string) {
+	copies, reader := map[any]int{}, g.as("reader")
+	for i, alone := range stores {
+		g.harm(unreadable, slices.Concat(stores[:i], stores[i+1:])...)
+		for id, value := range h.versions.Range {
+			r := value.(request)
+			got, err := download(reader, "history", r.key, func(in *s3.GetObjectInput) { in.VersionId = new(id.(string)) })
+			if err == nil && string(got) == r.body {
+				copies[id]++
+			} else if code(err) != "SlowDown" {
+				t.Errorf("%s alone has %q instead of %q: %v", alone, got, r.body, err)
 			}
-			if got, err := w.download("history", key, ""); err == nil && string(got) == want {
-				copies++
-			} else if err == nil || code(err) != "SlowDown" {
-				t.Errorf("%s alone has %q instead of %q: %v", alone, got, want, err)
-			}
-			for _, name := range stores {
-				w.stores[name].Do()
-			}
-		}
-		if copies < 3 {
-			t.Errorf("%s has %d good copies", key, copies)
 		}
 	}
-	if _, seen := w.stores["us-1"].Hits(); seen != 0 {
-		t.Errorf("%d requests went to a country that the lock forbids", seen)
+	for id, r := range h.versions.Range {
+		if copies[id] != 3 {
+			t.Errorf("version %s of %+v has %d good copies", id, r, copies[id])
+		}
 	}
+	t.Logf("%d versions were read back", len(copies))
 }

@@ -28,6 +28,7 @@ func (s Store) site() string { return s.Provider + "/" + s.Region }
 type Class struct {
 	Name       string // name in S3's header x-amz-storage-class
 	Copies     int    // number of stores that hold the object
+	Quorum     int    // copies that a write waits for, if fewer than Copies; a repair adds the others
 	Regions    int    // least number of different regions
 	Sites      int    // least number of different pairs of provider and region
 	OneCountry bool   // all copies lie in one country
@@ -37,6 +38,7 @@ type Class struct {
 var Classes = []Class{
 	{Name: "STANDARD", Copies: 3, Regions: 2},
 	{Name: "ONEZONE_IA", Copies: 2, Sites: 2, OneCountry: true},
+	{Name: "STANDARD_IA", Copies: 5, Quorum: 3, Regions: 2},
 }
 
 // ErrClass means that no class has this name.
@@ -98,6 +100,22 @@ func Common(locks ...Lock) (common Lock, err error) {
 type Rule struct {
 	Class Class
 	Lock  Lock
+}
+
+// Quorum returns the rule that a write must meet before it is acknowledged.
+func (r Rule) Quorum() Rule {
+	if r.Class.Quorum > 0 {
+		r.Class.Copies = r.Class.Quorum
+	}
+	return r
+}
+
+// String describes the rule for an operator.
+func (r Rule) String() string {
+	if r.Lock == "" {
+		return r.Class.Name
+	}
+	return r.Class.Name + " in " + string(r.Lock)
 }
 
 // Allows reports whether the store may hold a copy. This is the only definition of residency.

@@ -1,415 +1,318 @@
-// Package backup keeps a copy of the catalogue in the stores, and makes the catalogue again from it.
+// Package backup keeps a backup of the catalogue in the stores, and restores the catalogue from it.
 //
-// The copy is a full state and the changes since, in blobs like those of objects. Which blobs these are
-// is the head, a secret in the Nexus cluster with their hashes. So no store can hide, exchange or bring
-// back a part of the copy. The head also names the gateway that has the catalogue.
+// The backup is a dump and the changes since, in pieces. The head lists the pieces with their keys, and
+// names the catalogue. It is a secret in the Nexus cluster, so no store can hide, exchange or bring
+// back a piece.
 //
 // The package assumes that only gateways write the head. It guarantees:
 //
-//   - What was acknowledged some seconds ago survives the loss of the gateway's disk. While the stores or
-//     the cluster do not answer, the log says since when the copy lags.
-//   - Names of objects reach only stores in countries that every bucket allows.
-//   - Two gateways never write one head. The older one ends: ErrReplaced.
+//   - What was acknowledged some seconds ago survives the loss of the catalogue, or there is an alarm.
+//   - The rows of a bucket reach only stores that its lock allows.
+//   - A catalogue that was replaced, or that has lost changes, never overwrites the backup.
+//   - It deletes no piece. So a cluster that was restored with an older head still finds them.
 package backup
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
-	"path/filepath"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/blobs"
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Errors.
+// Reasons why a gateway must not use its catalogue.
 var (
-	// ErrReplaced means that another gateway has the catalogue now.
-	ErrReplaced = errors.New("another gateway has the catalogue of these objects now. This one must not go on, because it does not know their changes. " +
-		"To make this one the gateway again, move its catalogue.db away first")
-	// ErrOld means that the catalogue has lost changes.
-	ErrOld = errors.New("the catalogue in --data-dir is older than its copy in the stores. Was it brought back from a backup? " +
-		"Move catalogue.db away, and use --restore")
-	// ErrMissing means that there are objects, and no catalogue in this place.
-	ErrMissing = errors.New("there are objects already, and their catalogue is not in --data-dir. Start the gateway with the directory that has it. " +
-		"If that is lost, use --restore: it makes the catalogue again from the stores, and ends the other gateway")
-	// ErrChanged means that another gateway has changed the head.
-	ErrChanged = errors.New("backup: another gateway has changed the head meanwhile")
+	ErrMissing = errors.New("there are objects already, and this catalogue is empty. Start the gateway with the --data-dir or the database that has them. " +
+		"If that is lost, use --restore: it fills this catalogue from the stores, and ends the gateways of the previous one")
+	ErrReplaced = errors.New("another catalogue has replaced this one, by a restore. This gateway does not know the changes since, so it must not serve. " +
+		"Keep this catalogue, and use the gateways of the new one")
+	ErrOld = errors.New("the catalogue lacks changes that its backup has. Was it brought back from a copy, or did a standby that lagged take over? " +
+		"Keep it, and start with --restore and an empty --data-dir or database")
 )
 
 const (
-	// every is the time between two looks for changes.
-	every = time.Second
-	// full is the size from which a piece is not joined with others any more.
-	full = 4 << 20
-	// A full copy follows after so many pieces, or when they are larger than the last full copy and this.
-	mostPieces  = 100
-	leastGrowth = 16 << 20
-	// patience is for the last changes when the gateway stops.
-	patience = 10 * time.Second
+	every = time.Second     // time between two looks for changes
+	lease = 3 * time.Second // time after which another gateway takes over the work
+	// lagAlarm is the lag from which there is an alarm.
+	lagAlarm = 30 * time.Second
+	// fullPiece is the size from which a piece is not joined with others any more.
+	fullPiece = 4 << 20
 )
 
-// Heads keeps the head.
-type Heads interface {
-	// Head returns the head and its version; nil if there is none yet.
-	Head(context.Context) (text []byte, version uint64, err error)
-	// SetHead replaces the given version of the head. Error: ErrChanged.
-	SetHead(ctx context.Context, text []byte, version uint64) error
-	// HeadChanged signals changes of the head.
-	HeadChanged() <-chan struct{}
-}
-
-// head describes the copy.
-type head struct {
-	Gateway string    `json:"gateway"`          // id of the gateway that has the catalogue
-	Full    *fullCopy `json:"full,omitempty"`   // missing if all changes are there
-	Pieces  []piece   `json:"pieces,omitempty"` // changes since, in order
-}
-
-type fullCopy struct {
-	Last int64      `json:"last"` // number of the last change in it
-	Size int64      `json:"size"` // bytes of the file
-	List blobs.Body `json:"list"` // the blobs.Body of the file, which may be long
-}
-
-type piece struct {
-	Last int64      `json:"last"`
-	Body blobs.Body `json:"body"` // a list of catalogue.Change
-}
-
-// last returns the number of the last change in the first n pieces.
-func (h *head) last(n int) int64 {
-	switch {
-	case n > 0:
-		return h.Pieces[n-1].Last
-	case h.Full != nil:
-		return h.Full.Last
-	}
-	return 0
-}
-
-// grown reports whether a full copy would be smaller.
-func (h *head) grown() bool {
-	size, limit := int64(0), int64(leastGrowth)
-	for _, p := range h.Pieces {
-		size += p.Body.Size
-	}
-	if h.Full != nil {
-		limit = max(limit, h.Full.Size)
-	}
-	return size > limit || len(h.Pieces) > mostPieces
-}
-
-func read(ctx context.Context, heads Heads) (h *head, version uint64, err error) {
-	text, version, err := heads.Head(ctx)
-	if err != nil || text == nil {
-		return nil, version, err
-	}
-	if err := json.Unmarshal(text, &h); err != nil {
-		return nil, 0, errors.New("the secret with the catalogue's head is damaged; bring back an earlier version of it")
-	}
-	return h, version, nil
-}
-
-func (h *head) write(ctx context.Context, heads Heads, version uint64) error {
-	text, err := json.Marshal(h)
-	if err != nil {
-		return err
-	}
-	return heads.SetHead(ctx, text, version)
-}
-
-// Copy is the copy of one catalogue.
-type Copy struct {
+// Backup is the backup of one catalogue. It is safe for concurrent use.
+type Backup struct {
 	Catalogue *catalogue.Catalogue
 	Stores    *blobs.Stores
 	Heads     Heads
-	Dir       string // where a full copy is made before it is sent
+	Dir       string // where pieces are put together
 	Log       *slog.Logger
 
-	saved  int64 // number of the last change that is known to be in the copy
-	broken bool  // a store that had a part of the copy was removed, so that a new one is due
+	mu      sync.Mutex // guards the next fields
+	seen    head       // last head that was read
+	behind  time.Time  // time since which the backup lacks the change wanted; zero if it has it
+	wanted  int64
+	failure error // result of the last attempt to save
 }
 
-// Open continues the copy, or begins it. Errors: ErrReplaced, ErrOld.
-func (c *Copy) Open(ctx context.Context) error {
-	h, version, id, err := c.current(ctx)
-	if err != nil {
+// Open begins the backup if there is none. Errors: ErrMissing, ErrReplaced, ErrOld.
+func (b *Backup) Open(ctx context.Context) error {
+	h, err := readHead(ctx, b.Heads)
+	if err == nil && h.version == 0 {
+		err = head{Catalogue: b.Catalogue.ID()}.write(ctx, b.Heads)
+	}
+	if err != nil && secret.CodeOf(err) != secret.CodeConflict {
 		return err
 	}
-	if h == nil {
-		return (&head{Gateway: id}).write(ctx, c.Heads, version)
+	if _, err = b.confirm(ctx); isFinal(err) {
+		if last, failed := b.Catalogue.Last(ctx); failed == nil && last == 0 {
+			return ErrMissing
+		}
 	}
-	if h.Gateway != id {
-		return ErrReplaced
-	}
-	last, err := c.Catalogue.Last(ctx)
-	if err == nil && last < h.last(len(h.Pieces)) {
-		err = ErrOld
-	}
-	c.saved, c.broken = -1, !c.whole(ctx, h)
 	return err
 }
 
-// current returns the head, which is nil if there is none yet, and the id of this gateway.
-func (c *Copy) current(ctx context.Context) (h *head, version uint64, id string, err error) {
-	if h, version, err = read(ctx, c.Heads); err == nil {
-		id, err = c.Catalogue.Gateway(ctx)
+func isFinal(err error) bool { return errors.Is(err, ErrReplaced) || errors.Is(err, ErrOld) }
+
+// confirm reads the head, and checks that the catalogue continues it.
+func (b *Backup) confirm(ctx context.Context) (head, error) {
+	h, err := readHead(ctx, b.Heads)
+	if err != nil {
+		return h, err
 	}
-	return h, version, id, err
+	if h.version == 0 {
+		return h, errors.New("the secret with the head of the backup is gone; restart the gateway to begin a new backup")
+	}
+	if h.Catalogue != b.Catalogue.ID() {
+		return h, ErrReplaced
+	}
+	if err = b.Catalogue.Confirm(ctx, h.end()); errors.Is(err, catalogue.ErrDiverged) {
+		return h, ErrOld
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.seen = h
+	return h, err
 }
 
-// whole reports whether all stores that got parts of the copy are still there.
-func (c *Copy) whole(ctx context.Context, h *head) bool {
-	if h.Full != nil {
-		var file blobs.Body
-		if !c.Stores.Whole(h.Full.List) || fetch(ctx, c.Stores, h.Full.List, &file) != nil || !c.Stores.Whole(file) {
-			return false
-		}
-	}
-	return !slices.ContainsFunc(h.Pieces, func(p piece) bool { return !c.Stores.Whole(p.Body) })
-}
-
-// Run copies changes until ctx ends. Error: ErrReplaced.
-func (c *Copy) Run(ctx context.Context) error {
-	tick := time.NewTicker(every)
+// Run saves changes until ctx ends. Of several gateways, one does that. Errors: ErrReplaced, ErrOld.
+func (b *Backup) Run(ctx context.Context) error {
+	tick, holder := time.NewTicker(every), rand.Text()
 	defer tick.Stop()
-	var since time.Time // when the copy began to lag
 	for {
+		var err error
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-c.Heads.HeadChanged():
-			c.saved = -1 // so that the head is read
+		case <-b.Heads.HeadChanged():
+			if _, err = b.confirm(ctx); err == nil {
+				continue
+			}
 		case <-tick.C:
+			err = b.step(ctx, holder)
 		}
-		began := time.Now()
-		err := c.Save(ctx)
-		switch {
-		case errors.Is(err, ErrReplaced):
+		if isFinal(err) {
 			return err
-		case err == nil && !since.IsZero():
-			c.Log.Info("the catalogue's copy is complete again")
-			since = time.Time{}
-		case err != nil && ctx.Err() == nil && since.IsZero():
-			since = began
-			c.Log.Error("the catalogue's copy lags: a loss of this disk would lose the changes since", "since", since, "error", err)
+		}
+		if ctx.Err() == nil {
+			b.note(err)
 		}
 	}
 }
 
-// Finish copies the last changes. Requests must have ended.
-func (c *Copy) Finish(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
-	defer cancel()
-	return c.Save(ctx)
+// step saves what is missing, unless another gateway has the lease.
+func (b *Backup) step(ctx context.Context, holder string) error {
+	last, err := b.Catalogue.Last(ctx)
+	if err != nil || b.track(last) {
+		return err
+	}
+	if _, err := b.confirm(ctx); err != nil {
+		return err
+	}
+	if ok, err := b.Catalogue.Lease(ctx, "backup", holder, lease); !ok {
+		return err
+	}
+	return b.Save(ctx)
 }
 
-// Save copies all changes that the copy lacks. Error: ErrReplaced.
-func (c *Copy) Save(ctx context.Context) error {
-	for {
-		last, err := c.Catalogue.Last(ctx)
-		if err != nil || last == c.saved {
+// track notes the last change of the catalogue, and reports whether there is nothing to do.
+func (b *Backup) track(last int64) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	saved := b.seen.end().Number
+	if saved >= b.wanted {
+		b.wanted, b.behind = last, time.Now()
+	}
+	if saved >= last {
+		b.behind = time.Time{}
+	}
+	return saved == last && b.failure == nil && !b.seen.needsDump(b.Stores)
+}
+
+func (b *Backup) note(err error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if err != nil && b.failure == nil {
+		b.Log.Error("saving the catalogue failed; retrying every second", "error", err)
+	} else if err == nil && b.failure != nil {
+		b.Log.Info("the catalogue is saved again")
+	}
+	b.failure = err
+}
+
+// Save returns nil once the backup has all changes from before the call. So it also proves that this
+// catalogue is the current one. Errors: ErrReplaced, ErrOld.
+func (b *Backup) Save(ctx context.Context) error {
+	last, err := b.Catalogue.Last(ctx)
+	for first := true; err == nil || secret.CodeOf(err) == secret.CodeConflict; first = false {
+		var h head
+		switch h, err = b.confirm(ctx); {
+		case err != nil:
 			return err
-		}
-		h, version, id, err := c.current(ctx)
-		if err != nil {
-			return err
-		}
-		if h == nil || h.Gateway != id {
-			return ErrReplaced
-		}
-		if last == h.last(len(h.Pieces)) && !c.broken {
-			c.saved = last
+		case first && h.needsDump(b.Stores):
+			// If the dump fails, the changes must still be saved.
+			if err = b.dump(ctx, h); err != nil && h.end().Number < last {
+				err = errors.Join(err, b.extend(ctx, h))
+			}
+		case h.end().Number >= last:
 			return nil
-		}
-		if err := c.extend(ctx, h, version); err != nil {
-			return err
+		default:
+			if err = b.extend(ctx, h); errors.Is(err, catalogue.ErrGap) || errors.Is(err, catalogue.ErrNoPlace) {
+				err = b.dump(ctx, h) // it leaves out deleted buckets, whose stores may be gone
+			}
 		}
 	}
+	return err
 }
 
-// extend adds one piece to the copy, or makes a full one.
-func (c *Copy) extend(ctx context.Context, h *head, version uint64) error {
-	if c.broken || h.grown() {
-		return c.replace(ctx, h, version)
+// extend adds one piece with changes. Pieces that are not larger are joined with it. So there are few
+// pieces, and each change is sent only a few times.
+func (b *Backup) extend(ctx context.Context, h head) error {
+	if len(h.Pieces) == 0 {
+		return catalogue.ErrGap
 	}
-	keep := len(h.Pieces)
-	changes, lock, err := c.Catalogue.Changes(ctx, h.last(keep), full)
-	if errors.Is(err, catalogue.ErrGap) {
-		return c.replace(ctx, h, version)
-	}
+	statements, end, err := b.Catalogue.Changes(ctx, h.end().Number, fullPiece)
 	if err != nil {
 		return err
 	}
-	text, err := json.Marshal(changes)
-	if err != nil {
-		return err
-	}
-	// Pieces that are not larger are joined with the new one. So there are few, and each change is sent
-	// only a few times.
-	size := int64(len(text))
-	for keep > 0 && h.Pieces[keep-1].Body.Size <= min(size, full) {
-		keep--
-		size += h.Pieces[keep].Body.Size
+	keep, count := len(h.Pieces), len(statements)
+	for ; keep > 1 && h.Pieces[keep-1].Statements <= count && h.Pieces[keep-1].Size < fullPiece; keep-- {
+		count += h.Pieces[keep-1].Statements
 	}
 	if keep < len(h.Pieces) {
-		if changes, lock, err = c.Catalogue.Changes(ctx, h.last(keep), int(size)); err != nil {
-			return err
-		}
-		if text, err = json.Marshal(changes); err != nil {
-			return err
+		joined, further, err := b.Catalogue.Changes(ctx, h.Pieces[keep-1].Number, 4*fullPiece)
+		if err == nil && further.Number >= end.Number {
+			h.Pieces, statements, end = h.Pieces[:keep], joined, further
 		}
 	}
-	body, err := c.Stores.Keep(ctx, bytes.NewReader(text), int64(len(text)), lock)
-	if err != nil {
-		return err
-	}
-	joined := h.Pieces[keep:]
-	h.Pieces = append(h.Pieces[:keep:keep], piece{changes[len(changes)-1].Number, body})
-	if err := h.write(ctx, c.Heads, version); err != nil {
-		return err // the head may have changed all the same, so the new blobs stay
-	}
-	for _, p := range joined {
-		c.Stores.Drop(p.Body)
-	}
-	if body.Size > full { // no piece before the next one is joined with others
-		return c.Catalogue.Forget(ctx, h.last(len(h.Pieces)))
-	}
-	return nil
+	return b.add(ctx, h, func(emit func(catalogue.Statement) error) (catalogue.Point, error) {
+		for _, s := range statements {
+			if err := emit(s); err != nil {
+				return end, err
+			}
+		}
+		return end, nil
+	})
 }
 
-// replace makes a full copy.
-func (c *Copy) replace(ctx context.Context, h *head, version uint64) error {
-	name := filepath.Join(c.Dir, "catalogue.copy")
-	defer os.Remove(name)
-	if err := os.RemoveAll(name); err != nil { // of a process that was killed
-		return err
-	}
-	last, lock, err := c.Catalogue.Copy(ctx, name)
-	if err != nil {
-		return err
-	}
-	file, err := os.Open(name)
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	info, err := file.Stat()
-	if err != nil {
-		return err
-	}
-	body, err := c.Stores.Keep(ctx, file, info.Size(), lock)
-	if err != nil {
-		return err
-	}
-	text, err := json.Marshal(body)
-	if err != nil {
-		return err
-	}
-	list, err := c.Stores.Keep(ctx, bytes.NewReader(text), int64(len(text)), lock)
-	if err != nil {
-		return err
-	}
-	old := *h
-	h.Full, h.Pieces = &fullCopy{last, info.Size(), list}, nil
-	if err := h.write(ctx, c.Heads, version); err != nil {
-		return err
-	}
-	c.broken = false
-	for _, p := range old.Pieces {
-		c.Stores.Drop(p.Body)
-	}
-	if old.Full != nil {
-		var file blobs.Body
-		if err := fetch(ctx, c.Stores, old.Full.List, &file); err != nil {
-			c.Log.Warn("an old copy of the catalogue was not deleted", "error", err)
-		}
-		c.Stores.Drop(file)
-		c.Stores.Drop(old.Full.List)
-	}
-	return c.Catalogue.Forget(ctx, last)
+// dump replaces all pieces by one.
+func (b *Backup) dump(ctx context.Context, h head) error {
+	h.Pieces = nil
+	return b.add(ctx, h, func(emit func(catalogue.Statement) error) (catalogue.Point, error) {
+		return b.Catalogue.Dump(ctx, emit)
+	})
 }
 
-func fetch(ctx context.Context, stores *blobs.Stores, b blobs.Body, value any) error {
-	var text bytes.Buffer
-	if err := stores.Fetch(ctx, b, &text); err != nil {
-		return err
-	}
-	return json.Unmarshal(text.Bytes(), value)
-}
-
-// Exists reports whether the cluster knows a copy.
-func Exists(ctx context.Context, heads Heads) (bool, error) {
-	h, _, err := read(ctx, heads)
-	return h != nil, err
-}
-
-// Restore makes the catalogue again in a new file. There must be a copy: see Exists. From its beginning on, the gateway that had the
-// catalogue can save nothing more, and ends. After an error, Restore can be repeated.
-func Restore(ctx context.Context, heads Heads, stores *blobs.Stores, file string) error {
-	var h *head
-	for taken := false; !taken; {
-		var version uint64
-		var err error
-		if h, version, err = read(ctx, heads); err != nil {
-			return err
-		}
-		h.Gateway = rand.Text()
-		if err := h.write(ctx, heads, version); err != nil && !errors.Is(err, ErrChanged) {
-			return err
-		} else if err == nil {
-			taken = true
-		}
-	}
-	partial := file + ".restore"
-	for _, name := range []string{partial, partial + "-wal", partial + "-shm"} {
-		if err := os.RemoveAll(name); err != nil {
-			return err
-		}
-	}
-	if h.Full != nil {
-		var body blobs.Body
-		if err := fetch(ctx, stores, h.Full.List, &body); err != nil {
-			return fmt.Errorf("the catalogue's full copy: %w", err)
-		}
-		if err := download(ctx, stores, body, partial); err != nil {
-			return fmt.Errorf("the catalogue's full copy: %w", err)
-		}
-	}
-	made, err := catalogue.Open(ctx, partial)
+// add stores a piece, and appends it to the head.
+func (b *Backup) add(ctx context.Context, h head, produce producer) error {
+	isDump := len(h.Pieces) == 0
+	p, err := writePiece(ctx, b.Stores, b.Dir, isDump, produce)
 	if err != nil {
 		return err
 	}
-	err = func() error {
+	h.Pieces = append(slices.Clip(h.Pieces), p)
+	if err := h.write(ctx, b.Heads); err != nil || !isDump && p.Size < fullPiece {
+		return err
+	}
+	return b.Catalogue.Forget(ctx, p.Number) // this piece is never joined, so its changes are not read again
+}
+
+// Uses reports whether the backup has a copy in a store.
+func (b *Backup) Uses(store string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return slices.ContainsFunc(b.seen.Pieces, func(p piece) bool { return slices.Contains(p.Stores, store) })
+}
+
+// Obsolete returns the time before which no head of the last day has a piece.
+func (b *Backup) Obsolete() time.Time {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.seen.Pieces) == 0 {
+		return time.Time{}
+	}
+	return b.seen.Pieces[0].Made.Add(-dumpEvery - 25*time.Hour)
+}
+
+// Lag returns the age of the oldest change that the backup lacks.
+func (b *Backup) Lag() time.Duration {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.behind.IsZero() {
+		return 0
+	}
+	return time.Since(b.behind)
+}
+
+// Alarms says what an operator has to mend.
+func (b *Backup) Alarms() (alarms []string) {
+	if lag := b.Lag(); lag > lagAlarm {
+		alarms = append(alarms, fmt.Sprintf("the backup of the catalogue lacks the changes of the last %s; a loss of the catalogue would lose them", lag.Round(time.Second)))
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.failure != nil {
+		alarms = append(alarms, fmt.Sprintf("saving the catalogue failed, and is retried: %v", b.failure))
+	}
+	return alarms
+}
+
+// Restore fills an empty catalogue from the backup, and ends the gateways of the previous catalogue.
+// After an error it can be repeated.
+func (b *Backup) Restore(ctx context.Context) error {
+	h, err := readHead(ctx, b.Heads)
+	if err != nil {
+		return err
+	}
+	load := func(apply func(catalogue.Statement) error) error {
 		for i, p := range h.Pieces {
-			var changes []catalogue.Change
-			if err := fetch(ctx, stores, p.Body, &changes); err != nil {
-				return fmt.Errorf("piece %d of the catalogue's changes: %w", i+1, err)
-			}
-			if err := made.Apply(ctx, changes); err != nil {
-				return err
+			if err := p.read(ctx, b.Stores, apply); err != nil {
+				return fmt.Errorf("restoring piece %d of the catalogue's backup: %w", i+1, err)
 			}
 		}
-		return made.GiveTo(ctx, h.Gateway)
-	}()
-	if err := errors.Join(err, made.Close()); err != nil {
+		return nil
+	}
+	// A backup that cannot be read must not end a catalogue that may still be good.
+	if err := load(func(catalogue.Statement) error { return nil }); err != nil {
+		return fmt.Errorf("%w; nothing was changed", err)
+	}
+	for taken := false; !taken; taken = err == nil {
+		if h, err = readHead(ctx, b.Heads); err == nil {
+			h.Catalogue = b.Catalogue.ID()
+			err = h.write(ctx, b.Heads)
+		}
+		if err != nil && secret.CodeOf(err) != secret.CodeConflict {
+			return err
+		}
+	}
+	if err := b.Catalogue.Restore(ctx, h.end().Number, load); err != nil {
 		return err
 	}
-	return os.Rename(partial, file)
-}
-
-func download(ctx context.Context, stores *blobs.Stores, body blobs.Body, name string) error {
-	file, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
-	if err != nil {
-		return err
-	}
-	return errors.Join(stores.Fetch(ctx, body, file), file.Sync(), file.Close())
+	return b.Open(ctx)
 }

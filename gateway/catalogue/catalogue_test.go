@@ -1,14 +1,11 @@
 package catalogue_test
 
 import (
-	"bytes"
-	"cmp"
-	"crypto/rand"
-	"database/sql"
 	"errors"
 	"fmt"
-	"os"
+	"math/rand/v2"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -17,483 +14,354 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 	"github.com/spike-ha/spike-ha/placement"
 )
 
-// open returns a new catalogue with one bucket. Another engine would be opened here, too.
-func open(t testing.TB) (*catalogue.Catalogue, int) {
+var (
+	check = testkit.Check
+	rule  = placement.Rule{Class: placement.Classes[0], Lock: "CH,DE"}
+)
+
+// engine makes a new database, and returns a function that opens its catalogue.
+type engine func(testing.TB) func() (*catalogue.Catalogue, error)
+
+var engines = map[string]func(testing.TB) engine{
+	"SQLite": func(testing.TB) engine {
+		return func(t testing.TB) func() (*catalogue.Catalogue, error) {
+			file := filepath.Join(t.TempDir(), "c.db")
+			return func() (*catalogue.Catalogue, error) { return catalogue.OpenSQLite(t.Context(), file) }
+		}
+	},
+	"PostgreSQL": func(t testing.TB) engine {
+		server := testkit.StartPostgres(t)
+		return func(t testing.TB) func() (*catalogue.Catalogue, error) {
+			url := server.Database(t)
+			return func() (*catalogue.Catalogue, error) { return catalogue.OpenPostgres(t.Context(), url) }
+		}
+	},
+}
+
+func open(t testing.TB, database func() (*catalogue.Catalogue, error)) *catalogue.Catalogue {
 	t.Helper()
-	c, err := catalogue.Open(t.Context(), filepath.Join(t.TempDir(), "odd ?name#.db"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	c, err := database()
+	check(t, err)
 	t.Cleanup(func() { c.Close() })
-	return c, bucket(t, c, "photos")
+	return c
 }
 
-func bucket(t testing.TB, c *catalogue.Catalogue, name string) int {
+// fixture is a catalogue with stores and one bucket.
+type fixture struct {
+	*catalogue.Catalogue
+	t      testing.TB
+	engine engine
+	second *catalogue.Catalogue // the same catalogue, at another gateway
+	bucket int64
+}
+
+func newFixture(t testing.TB, e engine) fixture {
+	database := e(t)
+	f := fixture{Catalogue: open(t, database), t: t, engine: e, second: open(t, database)}
+	for _, name := range []string{"ch-1", "ch-2", "de-1", "de-2", "us-1"} {
+		check(t, f.Register(t.Context(), testkit.Place(name), "blobs", nil))
+	}
+	return f.inNewBucket()
+}
+
+func (f fixture) inNewBucket() fixture {
+	f.bucket = rand.Int64()
+	check(f.t, f.CreateBucket(f.t.Context(), catalogue.Bucket{ID: f.bucket, Name: fmt.Sprint("b", f.bucket), Tenant: "acme", Rule: rule}))
+	return f
+}
+
+func (f fixture) configure(s catalogue.Settings) {
+	check(f.t, f.Configure(f.t.Context(), f.bucket, func(b *catalogue.Bucket) error { b.Settings = s; return nil }))
+}
+
+func (f fixture) setState(name string, state catalogue.State) {
+	check(f.t, f.SetState(f.t.Context(), name, state, func(catalogue.State, catalogue.Usage) error { return nil }))
+}
+
+func copiesIn(stores ...string) (copies []catalogue.Copy) {
+	for _, name := range stores {
+		copies = append(copies, catalogue.Copy{Store: name, Tag: catalogue.Tag{Hour: uint32(time.Now().Unix() / 3600), Random: rand.Uint32()}})
+	}
+	return copies
+}
+
+// content returns a new blob, and the segment that uses it.
+func content() ([]catalogue.Blob, []catalogue.Segment) {
+	b := catalogue.Blob{ID: catalogue.BlobID(testkit.Bytes(64)[48:]), Size: 116, Sum: [32]byte{1}, Rule: rule, Copies: copiesIn("ch-1", "de-1", "de-2")}
+	return []catalogue.Blob{b}, []catalogue.Segment{{Blob: b.ID, Size: 100, Key: [48]byte{2}}}
+}
+
+func (f fixture) put(key string, when catalogue.Condition) (catalogue.Object, error) {
+	blobs, segments := content()
+	return f.Put(f.t.Context(), f.bucket, catalogue.Object{Key: key, Size: 100, Segments: segments}, blobs, when)
+}
+
+func (f fixture) delete(key, version string) error {
+	return errOf(f.Delete(f.t.Context(), f.bucket, catalogue.Deletion{Key: key, Version: version}))
+}
+
+// releases fails the test unless exactly n blobs are unused.
+func (f fixture) releases(n int) {
+	f.t.Helper()
+	if blobs, err := f.Release(f.t.Context(), time.Now().Add(time.Hour), 1000); err != nil || len(blobs) != n {
+		f.t.Fatalf("%d blobs are released instead of %d, %v", len(blobs), n, err)
+	}
+}
+
+func errOf[T any](_ T, err error) error { return err }
+
+func fails(t testing.TB, err, want error) {
 	t.Helper()
-	rule := placement.Rule{Class: placement.Classes[1], Lock: "CH,DE"}
-	if err := c.CreateBucket(t.Context(), catalogue.Bucket{Name: name, Tenant: "acme", Rule: rule}); err != nil {
-		t.Fatal(err)
+	if !errors.Is(err, want) {
+		t.Fatalf("%v instead of %v", err, want)
 	}
-	b, err := c.Bucket(t.Context(), name)
-	if err != nil || b.Rule != rule || b.Tenant != "acme" {
-		t.Fatalf("%+v, %v", b, err)
-	}
-	return b.ID
 }
 
-// content returns new blobs, and the segments that use them.
-func content(n int) (blobs []catalogue.Blob, segments []catalogue.Segment) {
-	for range n {
-		b := catalogue.Blob{Size: 200, Stores: []int{1, 3}, Rule: placement.Rule{Class: placement.Classes[0]}}
-		rand.Read(b.ID[:])
-		rand.Read(b.Sum[:])
-		blobs, segments = append(blobs, b), append(segments, catalogue.Segment{Blob: b.ID, Size: 100})
+// TestCatalogue runs one suite on both engines.
+func TestCatalogue(t *testing.T) {
+	suite := map[string]func(*testing.T, fixture){
+		"ObjectsAreReadBack": objectsAreReadBack, "OneOfManyCreates": oneOfManyCreates, "BlobsOutliveTheirUses": blobsOutliveTheirUses,
+		"VersionsFollowS3": versionsFollowS3, "ListsAreComplete": listsAreComplete, "LocksHold": locksHold, "UploadsEndAtOnce": uploadsEndAtOnce,
+		"CopiesAreJudged": copiesAreJudged, "RepairsAreNotForgotten": repairsAreNotForgotten, "ABackupFollows": aBackupFollows,
+		"LostChangesShow": lostChangesShow, "GoldenDump": goldenDump,
 	}
-	return blobs, segments
+	for name, start := range engines {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			e := start(t)
+			for name, run := range suite {
+				t.Run(name, func(t *testing.T) { run(t, newFixture(t, e)) })
+			}
+		})
+	}
 }
 
-func put(t testing.TB, c *catalogue.Catalogue, bucket int, key, etag string, when catalogue.Condition) ([]catalogue.Blob, error) {
-	t.Helper()
-	blobs, segments := content(2)
-	return blobs, c.Put(t.Context(), bucket, catalogue.Object{Key: key, ETag: etag, Size: 200, Modified: time.Now(), Segments: segments}, blobs, when)
-}
-
-// dropped condemns what nothing uses, and returns the number of blobs.
-func dropped(t testing.TB, c *catalogue.Catalogue) int {
-	t.Helper()
-	blobs, err := c.Condemn(t.Context(), time.Now().Add(time.Hour), 1000)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return len(blobs)
-}
-
-func TestAnObjectIsReadBackAsItWasPut(t *testing.T) {
-	c, bucket := open(t)
-	blobs, segments := content(3)
-	meta := catalogue.Meta{Type: "text/plain", User: map[string]string{"a": "ü"}, Class: "STANDARD"}
-	want := catalogue.Object{Key: "a/\x00\xff/é", ETag: "e", Size: 300, Modified: time.UnixMilli(time.Now().UnixMilli()), Meta: meta, Segments: segments}
-	if err := c.Put(t.Context(), bucket, want, blobs, catalogue.Condition{}); err != nil {
-		t.Fatal(err)
-	}
-	got, err := c.Object(t.Context(), bucket, want.Key)
-	if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
+func objectsAreReadBack(t *testing.T, f fixture) {
+	blobs, segments := content()
+	meta := catalogue.Meta{Headers: catalogue.Headers{Type: "'; --", User: map[string]string{"a": "ü\x00"}}}
+	want, err := f.Put(t.Context(), f.bucket, catalogue.Object{Key: "a/\x00\xff/é", ETag: "e", Meta: meta, Segments: segments}, blobs, nil)
+	check(t, err)
+	if got, err := f.second.Object(t.Context(), f.bucket, want.Key, ""); err != nil || !reflect.DeepEqual(got, want) {
 		t.Fatalf("%v\n%v, %v", got, want, err)
 	}
-	blob, err := c.Blob(t.Context(), segments[1].Blob)
-	if err != nil || fmt.Sprint(blob) != fmt.Sprint(blobs[1]) {
-		t.Fatalf("%v\n%v, %v", blob, blobs[1], err)
+	if got, err := f.second.Blob(t.Context(), blobs[0].ID); err != nil || !reflect.DeepEqual(got, blobs[0]) {
+		t.Fatalf("%v\n%v, %v", got, blobs[0], err)
 	}
 }
 
-func TestConditionsAreDecidedWithTheChange(t *testing.T) {
-	c, bucket := open(t)
-	for _, step := range []struct {
-		etag string
-		when catalogue.Condition
-		want error
-	}{
-		{"1", catalogue.Condition{Match: "*"}, catalogue.ErrNoObject},
-		{"1", catalogue.Condition{Absent: true}, nil},
-		{"2", catalogue.Condition{Absent: true}, catalogue.ErrCondition},
-		{"2", catalogue.Condition{Match: "2"}, catalogue.ErrCondition},
-		{"2", catalogue.Condition{Match: "1"}, nil},
-		{"3", catalogue.Condition{Match: "*"}, nil},
-		{"4", catalogue.Condition{}, nil},
-	} {
-		if _, err := put(t, c, bucket, "x", step.etag, step.when); !errors.Is(err, step.want) {
-			t.Fatalf("%+v: %v", step, err)
+func oneOfManyCreates(t *testing.T, f fixture) {
+	exists, results := errors.New("it exists"), make(chan error)
+	for round := range 10 {
+		for range 4 {
+			f.Catalogue, f.second = f.second, f.Catalogue
+			go func(f fixture) {
+				results <- errOf(f.put(fmt.Sprint(round), func(current *catalogue.Object) error { return map[bool]error{true: exists}[current != nil] }))
+			}(f)
+		}
+		counts := map[error]int{}
+		for range 4 {
+			counts[<-results]++
+		}
+		if counts[nil] != 1 || counts[exists] != 3 {
+			t.Fatal(counts)
 		}
 	}
-	if n := dropped(t, c); n != 6 {
-		t.Fatalf("%d blobs of three replaced objects are dropped", n)
-	}
-	errs := make(chan error)
-	for i := range 8 {
-		go func() {
-			_, err := put(t, c, bucket, "race", fmt.Sprint(i), catalogue.Condition{Absent: true})
-			errs <- err
-		}()
-	}
-	won := 0
-	for range 8 {
-		if err := <-errs; err == nil {
-			won++
-		} else if !errors.Is(err, catalogue.ErrCondition) {
-			t.Error(err)
-		}
-	}
-	if won != 1 {
-		t.Errorf("%d writers created the same object", won)
-	}
 }
 
-func TestABlobIsReleasedAfterItsLastUse(t *testing.T) {
-	c, bucket := open(t)
-	blobs, err := put(t, c, bucket, "a", "1", catalogue.Condition{})
-	if err != nil {
-		t.Fatal(err)
+func blobsOutliveTheirUses(t *testing.T, f fixture) {
+	o, err := f.put("a", nil)
+	check(t, err)
+	o.Key = "copy"
+	for range 2 { // the second time onto itself
+		check(t, errOf(f.Put(t.Context(), f.bucket, o, nil, nil)))
 	}
-	a, _ := c.Object(t.Context(), bucket, "a")
-	a.Key = "copy"
-	if err := c.Put(t.Context(), bucket, a, nil, catalogue.Condition{}); err != nil {
-		t.Fatal(err)
+	check(t, f.delete("a", ""))
+	f.releases(0)
+	fails(t, f.DeleteBucket(t.Context(), f.bucket), catalogue.ErrNotEmpty)
+	check(t, f.delete("copy", ""))
+	f.releases(1)
+	fails(t, errOf(f.Put(t.Context(), f.bucket, o, nil, nil)), catalogue.ErrNoBlob)
+	if u, err := f.Usage(t.Context()); err != nil || len(u.Placements) > 0 {
+		t.Fatalf("%+v, %v", u, err)
 	}
-	if err := c.Put(t.Context(), bucket, a, nil, catalogue.Condition{}); err != nil { // onto itself
-		t.Fatal(err)
-	}
-	if err := c.Delete(t.Context(), bucket, "a", catalogue.Condition{}); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.Release(t.Context(), blobs[0].ID); !errors.Is(err, catalogue.ErrBlob) || dropped(t, c) != 0 {
-		t.Fatalf("a blob in use was released: %v", err)
-	}
-	if err := c.Delete(t.Context(), bucket, "copy", catalogue.Condition{}); err != nil {
-		t.Fatal(err)
-	}
-	if n := dropped(t, c); n != 2 {
-		t.Fatalf("%d blobs are dropped", n)
-	}
-	if err := c.Release(t.Context(), blobs[0].ID); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.Put(t.Context(), bucket, a, nil, catalogue.Condition{}); !errors.Is(err, catalogue.ErrBlob) {
-		t.Fatalf("an object without its content: %v", err)
-	}
-	if _, err := c.Object(t.Context(), bucket, "copy"); !errors.Is(err, catalogue.ErrNoObject) {
-		t.Fatal(err)
-	}
+	check(t, f.DeleteBucket(t.Context(), f.bucket))
+	f.inNewBucket()
+	fails(t, errOf(f.put("late", nil)), catalogue.ErrNoBucket)
 }
 
-// TestListsAreComplete compares pages with a list that is made from all names at once.
-func TestListsAreComplete(t *testing.T) {
-	c, _ := open(t)
-	n := 0
+// versionsFollowS3 compares random changes of one key with a model: a list of versions, the newest first.
+func versionsFollowS3(t *testing.T, f fixture) {
 	rapid.Check(t, func(r *rapid.T) {
-		n++
-		at := bucket(t, c, fmt.Sprintf("list-%d", n))
-		name := rapid.StringOfN(rapid.SampledFrom([]rune("ab/")), 1, 5, -1)
-		names := rapid.SliceOfDistinct(name, rapid.ID).Draw(r, "names")
-		for _, name := range names {
-			if err := c.Put(t.Context(), at, catalogue.Object{Key: name}, nil, catalogue.Condition{}); err != nil {
-				r.Fatal(err)
-			}
-		}
-		q := catalogue.Query{Prefix: rapid.SampledFrom([]string{"", "a", "a/", "/"}).Draw(r, "prefix"),
-			Delimiter: rapid.SampledFrom([]string{"", "/", "b/"}).Draw(r, "delimiter"), Limit: rapid.IntRange(1, 4).Draw(r, "limit")}
-		var want, got []string
-		for _, name := range names {
-			if rest, ok := strings.CutPrefix(name, q.Prefix); ok {
-				if before, _, ok := strings.Cut(rest, q.Delimiter); ok && q.Delimiter != "" {
-					name = q.Prefix + before + q.Delimiter
+		f := f.inNewBucket()
+		var model []catalogue.Object
+		var versioning string
+		unused := 0
+		drop := func(id string) {
+			model = slices.DeleteFunc(model, func(o catalogue.Object) bool {
+				if o.Version == id && !o.Marker {
+					unused++
 				}
-				want = append(want, name)
+				return o.Version == id
+			})
+		}
+		push := func(o catalogue.Object, err error) {
+			if err != nil || (o.Version == catalogue.Null) == (versioning == catalogue.Enabled) {
+				r.Fatalf("%+v, %v", o, err)
+			}
+			drop(o.Version)
+			model = slices.Insert(model, 0, o)
+		}
+		for _, step := range rapid.SliceOfN(rapid.IntRange(0, 7), 1, 10).Draw(r, "steps") {
+			switch {
+			case step < 2:
+				versioning = []string{catalogue.Enabled, catalogue.Suspended}[step]
+				f.configure(catalogue.Settings{Versioning: versioning})
+			case step == 2 && versioning == "":
+				check(t, f.delete("k", ""))
+				drop(catalogue.Null)
+			case step == 2:
+				push(f.Delete(t.Context(), f.bucket, catalogue.Deletion{Key: "k"}))
+			case step == 3 && len(model) > 0:
+				id := rapid.SampledFrom(model).Draw(r, "version").Version
+				check(t, f.delete("k", id))
+				drop(id)
+			default:
+				push(f.put("k", nil))
 			}
 		}
-		slices.Sort(want)
-		want = slices.Compact(want)
-		for {
-			page, err := c.List(t.Context(), at, q)
-			if err != nil {
-				r.Fatal(err)
-			}
-			part := slices.Clone(page.Prefixes)
-			for _, o := range page.Objects {
-				part = append(part, o.Key)
-			}
-			slices.Sort(part)
-			if got = append(got, part...); len(part) > q.Limit || page.Next != "" && len(part) < q.Limit {
-				r.Fatalf("a page of %d, and the limit is %d", len(part), q.Limit)
-			}
-			if page.Next == "" {
-				break
+		q := catalogue.Query{Limit: 1}
+		for i, want := range model {
+			page, err := f.Versions(t.Context(), f.bucket, q)
+			check(t, err)
+			if got := page.Entries[0]; got.Version != want.Version || got.Marker != want.Marker || got.Latest != (i == 0) || (page.Next.Key == "") != (i == len(model)-1) {
+				r.Fatalf("version %d: %+v instead of %+v", i, page, want)
 			}
 			q.After = page.Next
 		}
-		if !slices.Equal(got, want) {
+		if page, err := f.List(t.Context(), f.bucket, catalogue.Query{Limit: 9}); err != nil || (len(page.Entries) == 1) != (len(model) > 0 && !model[0].Marker) {
+			r.Fatalf("%+v, %v", page, err)
+		}
+		f.releases(unused)
+	})
+}
+
+// listsAreComplete compares pages with a list that is made from all keys at once.
+func listsAreComplete(t *testing.T, f fixture) {
+	keys := strings.Fields("/ //a a a\x00 a/ a/a a/b/ a/b/a a/b/b a0 ab ab/ b b/a b\xff b\xffa c d e f g h i j k \xff \xff\xff/")
+	for _, key := range keys {
+		check(t, errOf(f.Put(t.Context(), f.bucket, catalogue.Object{Key: key}, nil, nil)))
+	}
+	rapid.Check(t, func(r *rapid.T) {
+		draw := func(from ...string) string { return rapid.SampledFrom(from).Draw(r, "text") }
+		q := catalogue.Query{Prefix: draw("", "a", "a/", "/", "x"), Delimiter: draw("", "/", "b/", "\xff"),
+			After: catalogue.Marker{Key: draw("", "", "a", "a/a", "z")}, Limit: rapid.IntRange(1, 12).Draw(r, "limit")}
+		var want, got []string
+		for _, key := range keys {
+			rest, inside := strings.CutPrefix(key, q.Prefix)
+			if before, _, found := strings.Cut(rest, q.Delimiter); found && q.Delimiter != "" {
+				key = q.Prefix + before + q.Delimiter
+			}
+			if inside && key > q.After.Key {
+				want = append(want, key)
+			}
+		}
+		for more := true; more; more = q.After.Key != "" {
+			page, err := f.List(t.Context(), f.bucket, q)
+			for _, o := range page.Entries {
+				page.Prefixes = append(page.Prefixes, o.Key)
+			}
+			if n := len(page.Prefixes); err != nil || n > q.Limit || page.Next.Key != "" && n < q.Limit {
+				r.Fatalf("a page of %d, %v", n, err)
+			}
+			got, q.After = append(got, slices.Sorted(slices.Values(page.Prefixes))...), page.Next
+		}
+		if want = slices.Compact(want); !slices.Equal(got, want) {
 			r.Fatalf("got  %q\nwant %q", got, want)
 		}
 	})
 }
 
-func TestAnUploadCompletesAtOnce(t *testing.T) {
-	c, bucket := open(t)
-	id, err := c.CreateUpload(t.Context(), bucket, "big", catalogue.Meta{Type: "x/y"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	part := func(number int, size int64, etag string) catalogue.Part {
-		blobs, segments := content(1)
-		p := catalogue.Part{Number: number, Size: size, ETag: etag, Segments: segments}
-		if err := c.PutPart(t.Context(), bucket, "big", id, p, blobs); err != nil {
-			t.Fatal(err)
-		}
-		return p
-	}
-	one, old, two, small, unused := part(1, catalogue.MinPart, "01"), part(2, 10, "02"), part(2, 10, "03"), part(3, 1, "04"), part(4, 1, "05")
-	_ = unused
-	for _, tt := range []struct {
-		parts []catalogue.Part
-		want  error
-	}{
-		{nil, catalogue.ErrPart},
-		{[]catalogue.Part{one, old}, catalogue.ErrPart}, // replaced
-		{[]catalogue.Part{two, one}, cmp.Or(catalogue.ErrPartSize, catalogue.ErrPartOrder)},
-		{[]catalogue.Part{one, two, small}, catalogue.ErrPartSize},
-	} {
-		if _, err := c.Complete(t.Context(), bucket, "big", id, tt.parts, catalogue.Condition{}); !errors.Is(err, tt.want) {
-			t.Fatalf("%v: %v instead of %v", tt.parts, err, tt.want)
-		}
-	}
-	if _, err := c.Complete(t.Context(), bucket, "other", id, []catalogue.Part{one, two}, catalogue.Condition{}); !errors.Is(err, catalogue.ErrNoUpload) {
-		t.Fatal(err)
-	}
-	if err := c.DeleteBucket(t.Context(), bucket); !errors.Is(err, catalogue.ErrNotEmpty) {
-		t.Fatal(err)
-	}
-	o, err := c.Complete(t.Context(), bucket, "big", id, []catalogue.Part{one, two}, catalogue.Condition{})
-	if err != nil || o.Size != one.Size+two.Size || !strings.HasSuffix(o.ETag, "-2") || o.Meta.Type != "x/y" {
-		t.Fatalf("%+v, %v", o, err)
-	}
-	if n := dropped(t, c); n != 3 { // the replaced part and the two unused ones
-		t.Fatalf("%d blobs are dropped", n)
-	}
-	if _, err := c.Upload(t.Context(), bucket, "big", id); !errors.Is(err, catalogue.ErrNoUpload) {
-		t.Fatal(err)
-	}
-	if err := c.Delete(t.Context(), bucket, "big", catalogue.Condition{}); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.DeleteBucket(t.Context(), bucket); err != nil || dropped(t, c) != 5 {
-		t.Fatal(err)
+func locksHold(t *testing.T, f fixture) {
+	f.configure(catalogue.Settings{Versioning: catalogue.Enabled, Locking: &catalogue.Locking{Mode: "COMPLIANCE", Days: 1}})
+	o, err := f.put("k", nil)
+	check(t, err)
+	force := catalogue.Deletion{Key: "k", Version: o.Version, Bypass: true}
+	fails(t, errOf(f.Delete(t.Context(), f.bucket, force)), catalogue.ErrLocked)
+	for _, want := range []error{catalogue.ErrLocked, nil} {
+		check(t, f.Annotate(t.Context(), f.bucket, "k", "", func(o *catalogue.Object) error {
+			o.Meta.Retention.Until, o.Meta.Hold = time.Now().Add(-time.Second), new(want != nil)
+			return nil
+		}))
+		fails(t, errOf(f.Delete(t.Context(), f.bucket, force)), want)
 	}
 }
 
-func TestRepairsAreNotForgotten(t *testing.T) {
-	c, bucket := open(t)
-	blobs, err := put(t, c, bucket, "a", "1", catalogue.Condition{}) // in the stores 1 and 3
-	if err != nil {
-		t.Fatal(err)
+// upload begins an upload with some parts.
+func (f fixture) upload(numbers ...int) catalogue.Upload {
+	id, err := f.CreateUpload(f.t.Context(), f.bucket, "big", catalogue.Meta{})
+	check(f.t, err)
+	u := catalogue.Upload{ID: id, Key: "big"}
+	for _, number := range numbers {
+		blobs, segments := content()
+		check(f.t, f.PutPart(f.t.Context(), f.bucket, u, catalogue.Part{Number: number, Segments: segments}, blobs))
 	}
-	due := func(want int) {
+	return u
+}
+
+func firstTwo(parts []catalogue.Part) (catalogue.Object, error) {
+	return catalogue.Object{Key: "big", Segments: append(parts[0].Segments, parts[1].Segments...)}, nil
+}
+
+func uploadsEndAtOnce(t *testing.T, f fixture) {
+	u, other := f.upload(1, 2, 2, 3), f.upload(1)
+	f.releases(1)
+	check(t, errOf(f.Complete(t.Context(), f.bucket, u, firstTwo, nil)))
+	f.releases(1)
+	fails(t, f.PutPart(t.Context(), f.bucket, u, catalogue.Part{Number: 1}, nil), catalogue.ErrNoUpload)
+	if page, err := f.Uploads(t.Context(), f.bucket, catalogue.Query{Limit: 9}); err != nil || len(page.Entries) != 1 || page.Entries[0].ID != other.ID {
+		t.Fatalf("%+v, %v", page, err)
+	}
+	check(t, f.delete("big", ""))
+	check(t, f.DeleteBucket(t.Context(), f.bucket))
+	f.releases(3)
+}
+
+func copiesAreJudged(t *testing.T, f fixture) {
+	f.setState("ch-2", catalogue.Removed)
+	old := copiesIn("ch-1", "de-1", "de-2")
+	old[0].Tag.Hour -= 13
+	for _, copies := range [][]catalogue.Copy{copiesIn("de-1", "de-2"), copiesIn("de-1", "de-2", "us-1"), copiesIn("ch-2", "de-1", "de-2"), old} {
+		blobs, segments := content()
+		blobs[0].Copies = copies
+		fails(t, errOf(f.Put(t.Context(), f.bucket, catalogue.Object{Key: "k", Segments: segments}, blobs, nil)), catalogue.ErrCopies)
+	}
+}
+
+func repairsAreNotForgotten(t *testing.T, f fixture) {
+	claims := func(n int) []catalogue.Blob {
 		t.Helper()
-		if got, err := c.Due(t.Context(), 10); err != nil || len(got) != want {
-			t.Fatalf("%d blobs are due instead of %d, %v", len(got), want, err)
+		blobs, err := f.second.Claim(t.Context(), 10)
+		if err != nil || len(blobs) != n {
+			t.Fatalf("%d blobs are due instead of %d, %v", len(blobs), n, err)
 		}
+		return blobs
 	}
-	if err := c.SuspectAbsent(t.Context(), []int{1, 2, 3}); err != nil {
-		t.Fatal(err)
-	}
-	due(0)
-	if err := c.Suspect(t.Context(), blobs[0].ID); err != nil {
-		t.Fatal(err)
-	}
-	due(1)
-	due(0) // it is being repaired
-	if err := c.SuspectAbsent(t.Context(), []int{1, 2}); err != nil {
-		t.Fatal(err)
-	}
-	due(1) // the other one
-	if err := c.Move(t.Context(), blobs[0], []int{1, 2}); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.Move(t.Context(), blobs[0], []int{2, 4}); !errors.Is(err, catalogue.ErrBlob) {
-		t.Fatalf("a repair of what was moved meanwhile: %v", err)
-	}
-	if b, err := c.Blob(t.Context(), blobs[0].ID); err != nil || !slices.Equal(b.Stores, []int{1, 2}) {
-		t.Fatalf("%v, %v", b, err)
-	}
-}
-
-func TestAStoreDoesNotMove(t *testing.T) {
-	c, _ := open(t)
-	s := placement.Store{Name: "eu-1", Provider: "p", Region: "r", Country: "DE"}
-	first, err := c.RegisterStore(t.Context(), s)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if again, err := c.RegisterStore(t.Context(), s); err != nil || again != first {
-		t.Fatalf("%d, then %d, %v", first, again, err)
-	}
-	s.Country = "US"
-	if _, err := c.RegisterStore(t.Context(), s); err == nil {
-		t.Fatal("a store moved to another country, with blobs that must not be there")
-	}
-}
-
-func TestAcknowledgedChangesSurviveAReopening(t *testing.T) {
-	file := filepath.Join(t.TempDir(), "c.db")
-	for i := range 3 {
-		c, err := catalogue.Open(t.Context(), file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := c.AddCipher(t.Context(), fmt.Sprint("key", i%2)); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := c.Ciphers(t.Context()); err != nil || len(got) != min(i+1, 2) {
-			t.Fatalf("%q, %v", got, err)
-		}
-		if err := c.Close(); err != nil {
-			t.Fatal(err)
-		}
-	}
-}
-
-// A copy from any moment and the changes since is equal to the catalogue.
-func TestACopyFollows(t *testing.T) {
-	rapid.Check(t, func(r *rapid.T) {
-		c, _ := open(t)
-		defer c.Close()
-		copied, after := (*catalogue.Catalogue)(nil), int64(0)
-		full := func(from func(file string) (int64, error)) {
-			file := filepath.Join(t.TempDir(), "copy.db")
-			last, err := from(file)
-			if err != nil {
-				r.Fatal(err)
-			}
-			if copied != nil {
-				copied.Close()
-			}
-			if copied, err = catalogue.Open(t.Context(), file); err != nil {
-				r.Fatal(err)
-			}
-			after = last
-		}
-		copyAll := func(file string) (int64, error) { last, _, err := c.Copy(t.Context(), file); return last, err }
-		full(func(string) (int64, error) { return 0, nil }) // a new one needs no full copy
-		defer func() { copied.Close() }()
-		for n := range rapid.IntRange(1, 30).Draw(r, "steps") {
-			change(t, r, c, fmt.Sprint(n))
-			if rapid.IntRange(0, 9).Draw(r, "copy") == 0 {
-				full(copyAll)
-			}
-		}
-		for {
-			changes, _, err := c.Changes(t.Context(), after, 1000)
-			if errors.Is(err, catalogue.ErrGap) { // a bucket was deleted
-				full(copyAll)
-				continue
-			}
-			if err != nil {
-				r.Fatal(err)
-			}
-			if len(changes) == 0 {
-				break
-			}
-			if err := copied.Apply(t.Context(), changes); err != nil {
-				r.Fatal(err)
-			}
-			after = changes[len(changes)-1].Number
-		}
-		if got, want := rows(t, copied), rows(t, c); got != want {
-			r.Fatalf("the copy has\n%s\ninstead of\n%s", got, want)
-		}
-	})
-}
-
-// change makes one random change. Some fail, because there is no such object or bucket.
-func change(t testing.TB, r *rapid.T, c *catalogue.Catalogue, etag string) {
-	key, name := rapid.SampledFrom([]string{"a", "b'", "c\x00$1"}).Draw(r, "key"), fmt.Sprint("bucket", rapid.IntRange(0, 2).Draw(r, "bucket"))
-	b, err := c.Bucket(t.Context(), name)
-	if errors.Is(err, catalogue.ErrNoBucket) {
-		b.ID, err = bucket(t, c, name), nil
-	} else if err != nil {
-		r.Fatal(err)
-	}
-	switch rapid.IntRange(0, 9).Draw(r, "change") {
-	case 0:
-		err = c.DeleteBucket(t.Context(), b.ID)
-	case 1:
-		err = c.Delete(t.Context(), b.ID, key, catalogue.Condition{})
-	case 2:
-		dropped(t, c)
-	case 3:
-		err = c.SuspectAbsent(t.Context(), []int{1})
-	case 4:
-		_, err = c.Due(t.Context(), 2)
-	case 5:
-		var id string
-		if id, err = c.CreateUpload(t.Context(), b.ID, key, catalogue.Meta{Type: "'; DROP TABLE object; --"}); err == nil {
-			blobs, segments := content(1)
-			err = c.PutPart(t.Context(), b.ID, key, id, catalogue.Part{Number: 1, ETag: "00", Segments: segments}, blobs)
-		}
-	default:
-		_, err = put(t, c, b.ID, key, etag, catalogue.Condition{})
-	}
-	if err != nil && !errors.Is(err, catalogue.ErrNoObject) && !errors.Is(err, catalogue.ErrNotEmpty) {
-		r.Fatal(err)
-	}
-}
-
-// rows returns the content of all tables but those that are about copies.
-func rows(t testing.TB, c *catalogue.Catalogue) string {
-	t.Helper()
-	file := filepath.Join(t.TempDir(), "rows.db")
-	if _, _, err := c.Copy(t.Context(), file); err != nil {
-		t.Fatal(err)
-	}
-	db, err := sql.Open("sqlite", file)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	var all []string
-	for _, table := range []string{"store", "cipher", "bucket", "blob", "object", "upload", "part"} {
-		found, err := db.Query("SELECT * FROM " + table)
-		if err != nil {
-			t.Fatal(err)
-		}
-		columns, err := found.Columns()
-		for err == nil && found.Next() {
-			values := make([]any, len(columns))
-			for i := range values {
-				values[i] = new(any)
-			}
-			err = found.Scan(values...)
-			row := table
-			for _, v := range values {
-				row += fmt.Sprintf(" %q", fmt.Sprint(*v.(*any)))
-			}
-			all = append(all, row)
-		}
-		if err := errors.Join(err, found.Close()); err != nil {
-			t.Fatal(err)
-		}
-	}
-	slices.Sort(all)
-	return strings.Join(all, "\n")
-}
-
-// Names of a deleted bucket must not reach the countries that only it has excluded.
-func TestDeletedNamesStayWhereTheyMayBe(t *testing.T) {
-	c, locked := open(t)
-	if _, err := put(t, c, locked, "canary", "1", catalogue.Condition{}); err != nil {
-		t.Fatal(err)
-	}
-	if _, lock, err := c.Changes(t.Context(), 0, 1<<20); err != nil || lock != "CH,DE" {
-		t.Fatalf("%q, %v", lock, err)
-	}
-	if err := c.Delete(t.Context(), locked, "canary", catalogue.Condition{}); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.DeleteBucket(t.Context(), locked); err != nil {
-		t.Fatal(err)
-	}
-	for after := range int64(10) {
-		changes, lock, err := c.Changes(t.Context(), after, 1<<20)
-		if text := fmt.Sprint(changes); lock != "" || strings.Contains(text, fmt.Sprintf("%x", "canary")) || err != nil && !errors.Is(err, catalogue.ErrGap) {
-			t.Fatalf("after %d: %q, %v, %s", after, lock, err, text)
-		}
-	}
-	file := filepath.Join(t.TempDir(), "copy.db")
-	if _, lock, err := c.Copy(t.Context(), file); err != nil || lock != "" {
-		t.Fatalf("%q, %v", lock, err)
-	}
-	if content, err := os.ReadFile(file); err != nil || bytes.Contains(content, []byte("canary")) || bytes.Contains(content, []byte(fmt.Sprintf("%x", "canary"))) {
-		t.Fatalf("the copy still has the name, %v", err)
+	f.setState("ch-1", catalogue.Draining)
+	claims(0)
+	check(t, errOf(f.put("in flight when the drain began", nil)))
+	b := claims(1)[0]
+	check(t, f.Move(t.Context(), b, copiesIn("ch-2", "de-1", "de-2"), true))
+	fails(t, f.Move(t.Context(), b, copiesIn("ch-2", "de-1", "de-2"), true), catalogue.ErrNoBlob)
+	claims(0)
+	check(t, f.Suspect(t.Context(), b))
+	check(t, f.Move(t.Context(), claims(1)[0], copiesIn("ch-2", "de-1", "de-2"), false))
+	u, err := f.Usage(t.Context())
+	check(t, err)
+	if due, _, err := f.Backlog(t.Context(), u); err != nil || due != 1 || len(u.Placements) != 1 || u.Placements[0].Bytes != 116 {
+		t.Fatalf("%d due, %+v, %v", due, u, err)
 	}
 }

@@ -2,209 +2,251 @@ package catalogue
 
 import (
 	"context"
+	"crypto/rand"
+	"crypto/sha256"
 	"database/sql"
+	"encoding/base64"
+	"encoding/json"
 	"errors"
 	"fmt"
-	"net/url"
-	"regexp"
 	"strconv"
 	"strings"
 
 	"github.com/spike-ha/spike-ha/placement"
 )
 
-// A copy of the catalogue follows it by its changes. A change is one transaction, as SQL that contains
-// all values. The same statements on the same state give the same state.
+// A backup of the catalogue is a dump and the changes since. Both are statements with their values.
+// The same statements on the same state give the same state, on either engine.
 
-// Change is a transaction that has committed.
-type Change struct {
-	Number int64  `json:"number"`
-	SQL    string `json:"sql"`
+// Errors about backups.
+var (
+	ErrGap      = errors.New("catalogue: these changes are forgotten; a dump is needed")
+	ErrDiverged = errors.New("catalogue: it lacks a change that it once had")
+	ErrInUse    = errors.New("catalogue: another gateway uses or restores it")
+)
+
+// Statement is one statement that has changed rows.
+type Statement struct {
+	Lock placement.Lock `json:"lock,omitempty"` // countries that may hold its values
+	SQL  string         `json:"sql"`
+	// Args begin with their type: "i:" integer, "s:" text, "b:" bytes in base64. NULL is empty.
+	Args []string `json:"args"`
 }
 
-// ErrGap means that the changes since a state are not known any more. A full copy is needed instead.
-var ErrGap = errors.New("catalogue: changes are missing")
-
-// transaction remembers the statements that change something.
-type transaction struct {
-	*sql.Tx
-	statements strings.Builder
-	// breaks means that no copy may see the changes until now. So it must begin with a full copy.
-	breaks bool
-}
-
-func (tx *transaction) ExecContext(ctx context.Context, text string, args ...any) (sql.Result, error) {
-	result, err := tx.Tx.ExecContext(ctx, text, args...)
-	if err != nil {
-		return nil, err
-	}
-	if n, err := result.RowsAffected(); err != nil || n > 0 {
-		tx.statements.WriteString(inline(text, args) + ";\n")
-	}
-	return result, nil
-}
-
-var placeholder = regexp.MustCompile(`\$[0-9]+`)
-
-// inline puts the arguments of a statement into its text.
-func inline(text string, args []any) string {
-	return placeholder.ReplaceAllStringFunc(text, func(p string) string {
-		n, _ := strconv.Atoi(p[1:])
-		switch v := args[n-1].(type) {
+func newStatement(lock placement.Lock, text string, args []any) Statement {
+	s := Statement{Lock: lock, SQL: text, Args: make([]string, len(args))}
+	for i, arg := range args {
+		switch v := arg.(type) {
 		case nil:
-			return "NULL"
-		case []byte:
-			return fmt.Sprintf("X'%x'", v)
 		case string:
-			return fmt.Sprintf("CAST(X'%x' AS text)", v)
-		default: // numbers
-			return fmt.Sprintf("(%v)", v)
+			s.Args[i] = "s:" + v
+		case []byte:
+			s.Args[i] = "b:" + base64.StdEncoding.EncodeToString(v)
+		case int, int64:
+			s.Args[i] = fmt.Sprint("i:", v)
+		default:
+			panic(fmt.Sprintf("catalogue: a backup cannot hold a %T", v))
 		}
-	})
+	}
+	return s
 }
 
-// change runs f in a transaction, which commits if f returns nil, and keeps it for copies.
-func (c *Catalogue) change(ctx context.Context, f func(*transaction) error) error {
-	return c.transact(ctx, func(tx *sql.Tx) error {
-		t := &transaction{Tx: tx}
-		if err := f(t); err != nil || t.statements.Len() == 0 {
-			return err
+func (s Statement) run(in session) (err error) {
+	args := make([]any, len(s.Args))
+	for i, arg := range s.Args {
+		switch kind, text, _ := strings.Cut(arg, ":"); kind {
+		case "":
+		case "s":
+			args[i] = text
+		case "b":
+			args[i], err = base64.StdEncoding.DecodeString(text)
+		case "i":
+			args[i], err = strconv.ParseInt(text, 10, 64)
+		default:
+			err = errors.ErrUnsupported
 		}
-		number, err := last(ctx, tx)
 		if err != nil {
-			return err
+			return errors.New("catalogue: a statement of the backup is damaged")
 		}
-		number++
-		if t.breaks {
-			number++ // the one that is left out stops all copies here
-			if _, err := tx.ExecContext(ctx, "DELETE FROM change"); err != nil {
-				return err
-			}
-		}
-		_, err = tx.ExecContext(ctx, "INSERT INTO change (number, statements) VALUES ($1, $2)", number, t.statements.String())
-		return err
-	})
+	}
+	_, err = in.exec(s.SQL, args...)
+	return err
 }
 
-// exec runs one statement as a change.
-func (c *Catalogue) exec(ctx context.Context, text string, args ...any) (result sql.Result, err error) {
-	err = c.change(ctx, func(tx *transaction) (err error) {
-		result, err = tx.ExecContext(ctx, text, args...)
-		return err
-	})
-	return result, err
+// Point is the state after one change.
+type Point struct {
+	Number int64  `json:"number"`
+	Sum    string `json:"sum,omitempty"` // hash of that change; empty if the change is forgotten
 }
 
-func last(ctx context.Context, db rower) (number int64, err error) {
-	err = db.QueryRowContext(ctx, "SELECT coalesce(max(number), 0) FROM change").Scan(&number)
+func pointOf(number int64, statements []byte) Point {
+	if len(statements) == 0 {
+		return Point{Number: number}
+	}
+	return Point{number, fmt.Sprintf("%.8x", sha256.Sum256(statements))}
+}
+
+// Last returns the number of the last change. It is 0 for a catalogue that was never used.
+func (c *Catalogue) Last(ctx context.Context) (number int64, err error) {
+	err = c.reader(ctx).row("SELECT changes FROM catalogue")(&number)
 	return number, err
 }
 
-// Last returns the number of the last change.
-func (c *Catalogue) Last(ctx context.Context) (int64, error) { return last(ctx, c.reads) }
-
-// Changes returns the changes after a number. If they have more than size bytes, it returns the first
-// ones. They contain names of objects, so they may go only to the countries of lock. Error: ErrGap.
-func (c *Catalogue) Changes(ctx context.Context, after int64, size int) (changes []Change, lock placement.Lock, err error) {
-	tx, err := c.reads.BeginTx(ctx, &sql.TxOptions{ReadOnly: true}) // the buckets are those of the same moment
-	if err != nil {
-		return nil, "", err
+// Confirm returns ErrDiverged if the catalogue has not passed a point. That happens after a database
+// was brought back from an older copy, or failed over to a standby that lagged.
+func (c *Catalogue) Confirm(ctx context.Context, p Point) error {
+	var last int64
+	var statements []byte
+	err := c.reader(ctx).row("SELECT changes, (SELECT statements FROM change WHERE number = $1) FROM catalogue", p.Number)(&last, &statements)
+	own := pointOf(p.Number, statements)
+	if err == nil && (last < p.Number || own.Sum != "" && p.Sum != "" && own != p) {
+		return ErrDiverged
 	}
-	defer tx.Rollback()
-	err = query(ctx, tx, func(rows *sql.Rows) error {
-		var one Change
-		if size <= 0 {
-			return errEnd
-		}
-		if err := rows.Scan(&one.Number, &one.SQL); err != nil {
+	return err
+}
+
+// Changes returns the statements of the changes after a number, and the point that they lead to. It
+// stops after the change that reaches size bytes. Error: ErrGap, if the next change is not there.
+func (c *Catalogue) Changes(ctx context.Context, after int64, size int) (list []Statement, end Point, err error) {
+	err = c.reader(ctx).each(func(scan scanner) error {
+		var number int64
+		var text []byte
+		var statements []Statement
+		if err := scan(&number, &text); err != nil {
 			return err
 		}
-		if one.Number != after+1 {
+		if after++; number != after {
 			return ErrGap
 		}
-		changes, after, size = append(changes, one), one.Number, size-len(one.SQL)
-		return nil
-	}, "SELECT number, statements FROM change WHERE number > $1 ORDER BY number", after)
-	if err != nil && !errors.Is(err, errEnd) {
-		return nil, "", err
-	}
-	lock, err = common(ctx, tx)
-	return changes, lock, err
-}
-
-// common returns the countries that may know the names of all objects.
-func common(ctx context.Context, db querier) (placement.Lock, error) {
-	var locks []placement.Lock
-	if err := query(ctx, db, func(rows *sql.Rows) error {
-		var countries string
-		err := rows.Scan(&countries)
-		locks = append(locks, placement.Lock(countries))
-		return err
-	}, "SELECT DISTINCT countries FROM bucket"); err != nil {
-		return "", err
-	}
-	return placement.Common(locks...)
-}
-
-// Forget deletes changes up to a number, which no copy needs any more.
-func (c *Catalogue) Forget(ctx context.Context, number int64) error {
-	_, err := c.writes.ExecContext(ctx, "DELETE FROM change WHERE number <= $1 AND number < (SELECT max(number) FROM change)", number)
-	return err
-}
-
-// Copy writes the whole catalogue to a new file. It returns the number of the last change in it, and
-// the countries to which the file may go.
-func (c *Catalogue) Copy(ctx context.Context, file string) (number int64, lock placement.Lock, err error) {
-	if _, err := c.reads.ExecContext(ctx, "VACUUM INTO $1", file); err != nil {
-		return 0, "", err
-	}
-	copied, err := sql.Open("sqlite", source(file, url.Values{"mode": {"ro"}}))
-	if err != nil {
-		return 0, "", err
-	}
-	defer copied.Close()
-	if number, err = last(ctx, copied); err != nil {
-		return 0, "", err
-	}
-	lock, err = common(ctx, copied)
-	return number, lock, err
-}
-
-// Apply makes changes of another catalogue, of which this one is a copy. It skips those that the copy
-// has. Error: ErrGap.
-func (c *Catalogue) Apply(ctx context.Context, changes []Change) error {
-	return c.transact(ctx, func(tx *sql.Tx) error {
-		number, err := last(ctx, tx)
-		if err != nil {
+		if err := json.Unmarshal(text, &statements); err != nil {
 			return err
 		}
-		for _, change := range changes {
-			if change.Number <= number {
-				continue
-			}
-			if change.Number != number+1 {
-				return ErrGap
-			}
-			if _, err := tx.ExecContext(ctx, change.SQL); err != nil {
-				return fmt.Errorf("change %d: %w", change.Number, err)
-			}
-			if _, err := tx.ExecContext(ctx, "INSERT INTO change (number, statements) VALUES ($1, $2)", change.Number, change.SQL); err != nil {
-				return err
-			}
-			number = change.Number
+		list, end = append(list, statements...), pointOf(number, text)
+		if size -= len(text); size <= 0 {
+			return errEnough
 		}
 		return nil
-	})
+	}, "SELECT number, statements FROM change WHERE number > $1 ORDER BY number LIMIT 100000", after)
+	if err == nil && len(list) == 0 {
+		err = ErrGap
+	}
+	return list, end, err
 }
 
-// Gateway returns the random id of the gateway that has this catalogue.
-func (c *Catalogue) Gateway(ctx context.Context) (id string, err error) {
-	err = c.reads.QueryRowContext(ctx, "SELECT id FROM gateway").Scan(&id)
-	return id, err
-}
-
-// GiveTo gives the catalogue to the gateway with another id.
-func (c *Catalogue) GiveTo(ctx context.Context, id string) error {
-	_, err := c.writes.ExecContext(ctx, "UPDATE gateway SET id = $1", id)
+// Forget deletes the changes before a number.
+func (c *Catalogue) Forget(ctx context.Context, number int64) (err error) {
+	for deleted := int64(1); deleted > 0 && err == nil; { // in parts, so that changes need not wait
+		err = c.transact(ctx, func(s session) (err error) {
+			deleted, err = s.exec("DELETE FROM change WHERE number < $1 AND number < (SELECT min(number) FROM change) + 5000", number)
+			return err
+		})
+	}
 	return err
+}
+
+// tables are the tables in a backup. Each query returns the lock of a row, then its columns.
+var tables = []struct{ name, query string }{
+	{"store", "SELECT '', t.* FROM store t"},
+	{"placement", "SELECT countries, t.* FROM placement t"},
+	{"blob", "SELECT p.countries, t.* FROM blob t JOIN placement p ON p.id = t.placement"},
+	{"bucket", "SELECT countries, t.* FROM bucket t"},
+	{"version", "SELECT b.countries, t.* FROM version t JOIN bucket b ON b.id = t.bucket"},
+	{"upload", "SELECT b.countries, t.* FROM upload t JOIN bucket b ON b.id = t.bucket"},
+	{"part", "SELECT b.countries, t.* FROM part t JOIN upload u ON u.id = t.upload JOIN bucket b ON b.id = u.bucket"},
+}
+
+// Dump calls emit with one statement for each row, and returns the point at which it read them all.
+// The statements may run in any order.
+func (c *Catalogue) Dump(ctx context.Context, emit func(Statement) error) (Point, error) {
+	tx, err := c.reads.BeginTx(ctx, &sql.TxOptions{ReadOnly: true, Isolation: sql.LevelRepeatableRead})
+	if err != nil {
+		return Point{}, unavailable(err)
+	}
+	defer tx.Rollback()
+	var last int64
+	var statements []byte
+	err = session{ctx, tx}.row("SELECT changes, statements FROM catalogue LEFT JOIN change ON number = changes")(&last, &statements)
+	for _, table := range tables {
+		if err == nil {
+			err = dumpTable(ctx, tx, table.name, table.query, emit)
+		}
+	}
+	return pointOf(last, statements), err
+}
+
+func dumpTable(ctx context.Context, tx *sql.Tx, name, query string, emit func(Statement) error) error {
+	rows, err := tx.QueryContext(ctx, query)
+	if err != nil {
+		return unavailable(err)
+	}
+	defer rows.Close()
+	columns, err := rows.Columns()
+	if err != nil {
+		return unavailable(err)
+	}
+	var lock placement.Lock
+	values, into := make([]any, len(columns)-1), []any{&lock}
+	for i := range values {
+		into = append(into, &values[i])
+	}
+	insert := fmt.Sprintf("INSERT INTO %s VALUES (%s)", name, placeholders(1, len(values)))
+	for rows.Next() {
+		if err := rows.Scan(into...); err != nil {
+			return err
+		}
+		if err := emit(newStatement(lock, insert, values)); err != nil {
+			return err
+		}
+	}
+	return unavailable(rows.Err())
+}
+
+// placeholders returns n placeholders with commas, such as "$3, $4".
+func placeholders(first, n int) string {
+	list := make([]string, n)
+	for i := range list {
+		list[i] = "$" + strconv.Itoa(first+i)
+	}
+	return strings.Join(list, ", ")
+}
+
+// Restore fills a catalogue that was never used. load passes the statements of a backup to apply, and
+// last is the number of their last change. The catalogue counts as unused until the end, so a restore
+// that was interrupted can be repeated. Error: ErrInUse.
+func (c *Catalogue) Restore(ctx context.Context, last int64, load func(apply func(Statement) error) error) error {
+	name := rand.Text()
+	var batch []Statement
+	// flush runs the batch, if the statement guard finds the row of the catalogue.
+	flush := func(guard string, args ...any) error {
+		defer func() { batch = batch[:0] }()
+		return c.transact(ctx, func(s session) error {
+			n, err := s.exec(guard, args...)
+			if err == nil && n == 0 {
+				return ErrInUse
+			}
+			for _, statement := range batch {
+				if err == nil {
+					err = statement.run(s)
+				}
+			}
+			return err
+		})
+	}
+	for _, table := range tables {
+		batch = append(batch, Statement{SQL: "DELETE FROM " + table.name})
+	}
+	if err := flush("UPDATE catalogue SET restorer = $1 WHERE changes = 0", name); err != nil {
+		return err
+	}
+	const advance = "UPDATE catalogue SET changes = $1 WHERE changes = 0 AND restorer = $2"
+	err := load(func(s Statement) error {
+		if batch = append(batch, s); len(batch) < 1000 {
+			return nil
+		}
+		return flush(advance, 0, name)
+	})
+	if err != nil {
+		return err
+	}
+	return flush(advance, last, name)
 }

@@ -2,245 +2,285 @@ package catalogue
 
 import (
 	"context"
-	"database/sql"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
-	"strings"
+	"fmt"
+	"regexp"
+	"strconv"
 	"time"
 )
 
-// Put makes o the object with its key. blobs are the new ones among its segments. An object without
-// new blobs shares those of others, which may be released meanwhile: ErrBlob.
-func (c *Catalogue) Put(ctx context.Context, bucket int, o Object, blobs []Blob, when Condition) error {
-	return c.change(ctx, func(tx *transaction) error {
-		if err := addBlobs(ctx, tx, blobs); err != nil {
-			return err
-		}
-		return put(ctx, tx, bucket, o, when)
-	})
-}
-
-func put(ctx context.Context, tx *transaction, bucket int, o Object, when Condition) error {
-	var there bool
-	if err := tx.QueryRowContext(ctx, "SELECT EXISTS (SELECT 1 FROM bucket WHERE id = $1)", bucket).Scan(&there); err != nil {
-		return err
-	}
-	if !there { // deleted while the body arrived
-		return ErrNoBucket
-	}
-	// First, because an object may follow itself.
-	if err := refer(ctx, tx, o.Segments, 1); err != nil {
-		return err
-	}
-	if err := remove(ctx, tx, bucket, o.Key, when); err != nil && !errors.Is(err, ErrNoObject) || errors.Is(err, ErrNoObject) && when.Match != "" {
-		return err
-	}
-	_, err := tx.ExecContext(ctx, "INSERT INTO object (bucket, key, size, etag, modified, meta, segments) VALUES ($1, $2, $3, $4, $5, $6, $7)",
-		bucket, []byte(o.Key), o.Size, o.ETag, o.Modified.UnixMilli(), encode(o.Meta), pack(o.Segments))
-	return err
-}
-
-// Delete deletes an object. Error: ErrNoObject.
-func (c *Catalogue) Delete(ctx context.Context, bucket int, key string, when Condition) error {
-	return c.change(ctx, func(tx *transaction) error { return remove(ctx, tx, bucket, key, when) })
-}
-
-func remove(ctx context.Context, tx *transaction, bucket int, key string, when Condition) error {
-	var etag string
-	var packed []byte
-	err := tx.QueryRowContext(ctx, "SELECT etag, segments FROM object WHERE bucket = $1 AND key = $2", bucket, []byte(key)).Scan(&etag, &packed)
-	if errors.Is(err, sql.ErrNoRows) {
-		return ErrNoObject
-	}
-	if err != nil {
-		return err
-	}
-	if when.Absent || when.Match != "" && when.Match != "*" && when.Match != etag {
-		return ErrCondition
-	}
-	segments, err := unpack(packed)
-	if err != nil {
-		return err
-	}
-	if err := refer(ctx, tx, segments, -1); err != nil {
-		return err
-	}
-	_, err = tx.ExecContext(ctx, "DELETE FROM object WHERE bucket = $1 AND key = $2", bucket, []byte(key))
-	return err
-}
-
-// addBlobs adds blobs that nothing refers to yet.
-func addBlobs(ctx context.Context, tx *transaction, blobs []Blob) error {
-	for _, b := range blobs {
-		if _, err := tx.ExecContext(ctx, "INSERT INTO blob (id, size, sum, class, countries, stores, refs) VALUES ($1, $2, $3, $4, $5, $6, 0)",
-			b.ID[:], b.Size, b.Sum[:], b.Rule.Class.Name, string(b.Rule.Lock), joinIDs(b.Stores)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// refer changes the number of references to each segment's blob.
-func refer(ctx context.Context, tx *transaction, segments []Segment, by int) error {
-	for _, s := range segments {
-		result, err := tx.ExecContext(ctx, "UPDATE blob SET refs = refs + $1, dropped = CASE WHEN refs + $1 = 0 THEN $2 ELSE NULL END WHERE id = $3 AND refs >= 0", by, time.Now().UnixMilli(), s.Blob[:])
-		if err := affected(result, err, ErrBlob); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-const objectColumns = "SELECT key, size, etag, modified, meta, segments FROM object "
-
-func scanObject(scan func(...any) error) (o Object, err error) {
-	var key, packed []byte
-	var meta string
-	var modified int64
-	if err = scan(&key, &o.Size, &o.ETag, &modified, &meta, &packed); err != nil {
-		return o, err
-	}
-	o.Key, o.Modified = string(key), time.UnixMilli(modified)
-	if err = json.Unmarshal([]byte(meta), &o.Meta); err != nil {
-		return o, err
-	}
-	o.Segments, err = unpack(packed)
-	return o, err
-}
-
-// Object returns an object. Error: ErrNoObject.
-func (c *Catalogue) Object(ctx context.Context, bucket int, key string) (Object, error) {
-	o, err := scanObject(c.reads.QueryRowContext(ctx, objectColumns+"WHERE bucket = $1 AND key = $2", bucket, []byte(key)).Scan)
-	if errors.Is(err, sql.ErrNoRows) {
-		return o, ErrNoObject
-	}
-	return o, err
-}
-
-// Blob returns a blob. Error: ErrBlob.
-func (c *Catalogue) Blob(ctx context.Context, id BlobID) (Blob, error) {
-	b, err := scanBlob(c.reads.QueryRowContext(ctx, blobColumns+"WHERE id = $1", id[:]).Scan)
-	if errors.Is(err, sql.ErrNoRows) {
-		return b, ErrBlob
-	}
-	return b, err
-}
-
-const blobColumns = "SELECT id, size, sum, class, countries, stores FROM blob "
-
-func scanBlob(scan func(...any) error) (b Blob, err error) {
-	var id, sum []byte
-	var class, countries, stores string
-	if err = scan(&id, &b.Size, &sum, &class, &countries, &stores); err != nil {
-		return b, err
-	}
-	if len(id) != len(b.ID) || len(sum) != len(b.Sum) {
-		return b, errors.New("catalogue: damaged blob")
-	}
-	b.ID, b.Sum = BlobID(id), [32]byte(sum)
-	if b.Stores, err = splitIDs(stores); err != nil {
-		return b, err
-	}
-	b.Rule, err = rule(class, countries)
-	return b, err
-}
-
-// Page is a part of a list. Names are in the order of their bytes.
-type Page struct {
-	Objects  []Object // without their segments
-	Prefixes []string // common prefixes, which end with the delimiter
-	Next     string   // where the next page begins; "" if this is the last one
-}
-
-// Query selects objects for a list.
-type Query struct {
-	Prefix    string
-	Delimiter string
-	After     string // names after this one, and after all that begin with it if it is a common prefix
-	Limit     int
-}
-
-// List returns one page. Its cost depends on the size of the page, not on that of the bucket.
-func (c *Catalogue) List(ctx context.Context, bucket int, q Query) (page Page, err error) {
-	from, last := max(q.Prefix, q.After+"\x00"), ""
-	if q.After == "" {
-		from = q.Prefix
-	} else if q.Delimiter != "" && strings.HasPrefix(q.After, q.Prefix) && strings.HasSuffix(q.After[len(q.Prefix):], q.Delimiter) {
-		from = beyond(q.After)
-	}
-	for n := 0; ; {
-		var prefix string // common prefix that the scan met
-		err := query(ctx, c.reads, func(rows *sql.Rows) error {
-			o, err := scanObject(rows.Scan)
-			if err != nil {
-				return err
-			}
-			if !strings.HasPrefix(o.Key, q.Prefix) {
-				return errEnd
-			}
-			if n == q.Limit {
-				page.Next = last
-				return errEnd
-			}
-			n++
-			if i := strings.Index(o.Key[len(q.Prefix):], q.Delimiter); q.Delimiter != "" && i >= 0 {
-				prefix = o.Key[:len(q.Prefix)+i+len(q.Delimiter)]
-				return errSkip
-			}
-			page.Objects, last = append(page.Objects, o), o.Key
-			return nil
-		}, "SELECT key, size, etag, modified, meta, substr(segments, 1, 0) FROM object WHERE bucket = $1 AND key >= $2 ORDER BY key LIMIT $3", bucket, []byte(from), q.Limit-n+1)
-		if !errors.Is(err, errSkip) {
-			if errors.Is(err, errEnd) {
-				err = nil
-			}
-			return page, err
-		}
-		page.Prefixes, last = append(page.Prefixes, prefix), prefix
-		if from = beyond(prefix); from == "" {
-			return page, nil
-		}
-	}
-}
-
+// Errors about objects.
 var (
-	errEnd  = errors.New("the page ends here")
-	errSkip = errors.New("the scan goes on after the common prefix")
+	ErrNoObject  = errors.New("catalogue: there is no such object")
+	ErrNoVersion = errors.New("catalogue: there is no such version")
+	ErrVersionID = errors.New("catalogue: this is not the id of a version")
+	ErrLocked    = errors.New("catalogue: the version is locked")
 )
 
-// beyond returns the first name after all that begin with prefix, or "" if there is none.
-func beyond(prefix string) string {
-	for i := len(prefix) - 1; i >= 0; i-- {
-		if prefix[i] != 0xff {
-			return prefix[:i] + string([]byte{prefix[i] + 1})
+// Null is the id of the version that a key gets while versioning is not enabled.
+const Null = "null"
+
+// Object is one version of an object, without its content.
+type Object struct {
+	Key      string
+	Version  string
+	Latest   bool // newest version of its key
+	Marker   bool // delete marker
+	Size     int64
+	ETag     string // without quotes
+	Modified time.Time
+	Meta     Meta
+	Segments []Segment
+
+	age int64
+}
+
+// Meta is what the client said about an object.
+type Meta struct {
+	Headers
+	Class     string            `json:"class,omitempty"`
+	Tags      map[string]string `json:"tags,omitempty"`
+	Checksum  Checksum          `json:"checksum,omitzero"`
+	Retention Retention         `json:"retention,omitzero"`
+	Hold      *bool             `json:"hold,omitempty"`   // legal hold; nil if it was never set
+	Upload    string            `json:"upload,omitempty"` // id of the upload that made the object
+	Parts     int               `json:"parts,omitempty"`  // number of its parts
+}
+
+// Headers are returned with an object as they were sent.
+type Headers struct {
+	Type        string            `json:"type,omitempty"`
+	Encoding    string            `json:"encoding,omitempty"`
+	Disposition string            `json:"disposition,omitempty"`
+	Language    string            `json:"language,omitempty"`
+	Cache       string            `json:"cache,omitempty"`
+	Expires     string            `json:"expires,omitempty"`
+	Redirect    string            `json:"redirect,omitempty"`
+	User        map[string]string `json:"user,omitempty"`
+}
+
+// Checksum is a checksum of the plaintext, in S3's words.
+type Checksum struct {
+	Algorithm string `json:"algorithm"`
+	Type      string `json:"type"`
+	Value     string `json:"value,omitempty"`
+}
+
+// Retention keeps a version from deletion until a time.
+type Retention struct {
+	Mode  string    `json:"mode"` // GOVERNANCE or COMPLIANCE
+	Until time.Time `json:"until"`
+}
+
+// IsBinding reports whether the retention holds now. bypass lifts one in the mode GOVERNANCE.
+func (r Retention) IsBinding(bypass bool) bool {
+	return time.Now().Before(r.Until) && (!bypass || r.Mode != "GOVERNANCE")
+}
+
+// Condition decides within a change whether it may happen. It gets the version that the change
+// replaces or deletes, or nil if there is no object. A nil Condition allows everything.
+type Condition func(current *Object) error
+
+func (when Condition) check(o *Object) error {
+	switch {
+	case when == nil:
+		return nil
+	case o != nil && o.Marker:
+		return when(nil)
+	}
+	return when(o)
+}
+
+const (
+	versionColumns = "SELECT key, age, id, latest, marker, size, etag, modified, meta"
+	selectVersion  = versionColumns + ", segments FROM version WHERE bucket = $1 AND key = $2 "
+	oneVersion     = " WHERE bucket = $1 AND key = $2 AND age = $3"
+)
+
+func scanObject(scan scanner) (o Object, err error) {
+	var meta, packed []byte
+	var modified int64
+	if err := scan(&o.Key, &o.age, &o.Version, &o.Latest, &o.Marker, &o.Size, &o.ETag, &modified, &meta, &packed); err != nil {
+		return o, orMissing(err, ErrNoObject)
+	}
+	o.Modified = time.UnixMilli(modified)
+	o.Segments, err = unpack[Segment](packed)
+	return o, errors.Join(err, json.Unmarshal(meta, &o.Meta))
+}
+
+var versionID = regexp.MustCompile(`^[0-9A-Z]{26}$`)
+
+// newID returns the id of a version or an upload. It begins with the number of the change. The rest is
+// random, because a restored catalogue may use a number again.
+func (tx *transaction) newID() string { return fmt.Sprintf("%016X%.10s", tx.number, rand.Text()) }
+
+// ageOf returns the age that the version with an id has or had.
+func ageOf(id string) (int64, error) {
+	if !versionID.MatchString(id) {
+		return 0, ErrVersionID
+	}
+	number, _ := strconv.ParseInt(id[:16], 16, 64) // a foreign id finds no version
+	return -number, nil
+}
+
+// find returns a version, the latest one if id is empty, or nil if there is none.
+func (s session) find(bucket int64, key, id string) (*Object, error) {
+	var row scanner
+	switch id {
+	case "":
+		row = s.row(selectVersion+"ORDER BY age LIMIT 1", bucket, []byte(key))
+	case Null:
+		row = s.row(selectVersion+"AND id = $3 LIMIT 1", bucket, []byte(key), id)
+	default:
+		age, err := ageOf(id)
+		if err != nil {
+			return nil, err
+		}
+		row = s.row(selectVersion+"AND age = $3 AND id = $4", bucket, []byte(key), age, id)
+	}
+	o, err := scanObject(row)
+	if errors.Is(err, ErrNoObject) {
+		return nil, nil
+	}
+	return &o, err
+}
+
+func (s session) object(bucket int64, key, version string) (Object, error) {
+	switch o, err := s.find(bucket, key, version); {
+	case err != nil:
+		return Object{}, err
+	case o != nil:
+		return *o, nil
+	case version != "":
+		return Object{}, ErrNoVersion
+	}
+	return Object{}, ErrNoObject
+}
+
+// Object returns a version of an object, or the latest one. It may be a delete marker. Errors:
+// ErrNoObject, ErrNoVersion, ErrVersionID.
+func (c *Catalogue) Object(ctx context.Context, bucket int64, key, version string) (Object, error) {
+	return c.reader(ctx).object(bucket, key, version)
+}
+
+// Put makes o the latest version of its key, and returns it with its id and time. blobs are the new
+// blobs of all its segments. If there are none, it shares the blobs of another object.
+func (c *Catalogue) Put(ctx context.Context, bucket int64, o Object, blobs []Blob, when Condition) (made Object, err error) {
+	err = c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) (err error) {
+		if len(blobs) > 0 {
+			err = tx.addBlobs(blobs)
+		} else {
+			err = tx.refer(b.Rule.Lock, o.Segments, 1)
+		}
+		if err == nil {
+			made, err = tx.push(b, o, when)
+		}
+		return err
+	})
+	return made, err
+}
+
+// push adds the latest version of a key. Its segments must have their references.
+func (tx *transaction) push(b Bucket, o Object, when Condition) (Object, error) {
+	previous, err := tx.find(b.ID, o.Key, "")
+	if err != nil {
+		return o, err
+	}
+	if err := when.check(previous); err != nil {
+		return o, err
+	}
+	if previous != nil {
+		if err := tx.supersede(b, previous); err != nil {
+			return o, err
 		}
 	}
-	return ""
+	o.Version, o.Latest, o.age, o.Modified = Null, true, -tx.number, time.UnixMilli(time.Now().UnixMilli())
+	if b.Versioning == Enabled {
+		o.Version = tx.newID()
+	}
+	marker := 0
+	if o.Marker {
+		marker = 1
+	} else if l := b.Locking; l != nil && l.Mode != "" && o.Meta.Retention.Mode == "" {
+		o.Meta.Retention = Retention{l.Mode, o.Modified.UTC().AddDate(int(l.Years), 0, int(l.Days))}
+	}
+	return o, tx.write(b.Rule.Lock, "INSERT INTO version VALUES ($1, $2, $3, $4, 1, $5, $6, $7, $8, $9, $10)",
+		b.ID, []byte(o.Key), o.age, o.Version, marker, o.Size, o.ETag, o.Modified.UnixMilli(), encode(o.Meta), pack(o.Segments))
 }
 
-// Condemn returns blobs to which nothing has referred since before. From now on nothing can refer to
-// them, so their copies may be deleted. Blobs that are not released are returned again after as long.
-func (c *Catalogue) Condemn(ctx context.Context, before time.Time, limit int) (blobs []Blob, err error) {
-	err = c.change(ctx, func(tx *transaction) error {
-		if err := query(ctx, tx, func(rows *sql.Rows) error {
-			b, err := scanBlob(rows.Scan)
-			blobs = append(blobs, b)
-			return err
-		}, blobColumns+"WHERE dropped < $1 ORDER BY dropped LIMIT $2", before.UnixMilli(), limit); err != nil {
+// supersede makes room for a version after the latest one.
+func (tx *transaction) supersede(b Bucket, latest *Object) error {
+	if b.Versioning != Enabled && latest.Version == Null {
+		return tx.drop(b, latest, false)
+	}
+	err := tx.write(b.Rule.Lock, "UPDATE version SET latest = 0"+oneVersion, b.ID, []byte(latest.Key), latest.age)
+	if err != nil || b.Versioning == Enabled {
+		return err
+	}
+	null, err := tx.find(b.ID, latest.Key, Null)
+	if err != nil || null == nil {
+		return err
+	}
+	return tx.drop(b, null, false)
+}
+
+// drop deletes a version. No other function does, so that no path forgets the locks.
+func (tx *transaction) drop(b Bucket, o *Object, bypass bool) error {
+	if o.Meta.Hold != nil && *o.Meta.Hold || o.Meta.Retention.IsBinding(bypass) {
+		return ErrLocked
+	}
+	if err := tx.refer(b.Rule.Lock, o.Segments, -1); err != nil {
+		return err
+	}
+	return tx.write(b.Rule.Lock, "DELETE FROM version"+oneVersion, b.ID, []byte(o.Key), o.age)
+}
+
+// Deletion says what to delete.
+type Deletion struct {
+	Key     string
+	Version string // if empty, a bucket with versioning gets a delete marker
+	Bypass  bool   // lifts a retention in the mode GOVERNANCE
+	When    Condition
+}
+
+// Delete returns the version that it deleted, or the marker that it added. It returns the zero Object
+// if there was nothing to delete. Error: ErrLocked.
+func (c *Catalogue) Delete(ctx context.Context, bucket int64, d Deletion) (result Object, err error) {
+	err = c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) (err error) {
+		if d.Version == "" && b.Versioning != "" {
+			result, err = tx.push(b, Object{Key: d.Key, Marker: true}, d.When)
 			return err
 		}
-		for _, b := range blobs {
-			if _, err := tx.ExecContext(ctx, "UPDATE blob SET refs = -1, dropped = $1 WHERE id = $2", time.Now().UnixMilli(), b.ID[:]); err != nil {
-				return err
-			}
+		result = Object{}
+		o, err := tx.find(b.ID, d.Key, d.Version)
+		if err != nil {
+			return err
 		}
-		return nil
+		if err := d.When.check(o); err != nil || o == nil {
+			return err
+		}
+		result = *o
+		if err := tx.drop(b, o, d.Bypass); err != nil || !o.Latest || b.Versioning == "" {
+			return err
+		}
+		return tx.write(b.Rule.Lock, "UPDATE version SET latest = 1 WHERE bucket = $1 AND key = $2 "+
+			"AND age = (SELECT min(age) FROM version WHERE bucket = $1 AND key = $2)", b.ID, []byte(d.Key))
 	})
-	return blobs, err
+	return result, err
 }
 
-// Release forgets a blob that Condemn returned. Its copies must be gone.
-func (c *Catalogue) Release(ctx context.Context, id BlobID) error {
-	result, err := c.exec(ctx, "DELETE FROM blob WHERE id = $1 AND refs = -1", id[:])
-	return affected(result, err, ErrBlob)
+// Annotate changes the Meta of a version, unless edit returns an error.
+func (c *Catalogue) Annotate(ctx context.Context, bucket int64, key, version string, edit func(*Object) error) error {
+	return c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) error {
+		o, err := tx.object(b.ID, key, version)
+		if err != nil {
+			return err
+		}
+		if err := edit(&o); err != nil {
+			return err
+		}
+		return tx.write(b.Rule.Lock, "UPDATE version SET meta = $4"+oneVersion, b.ID, []byte(key), o.age, encode(o.Meta))
+	})
 }

@@ -2,80 +2,115 @@ package catalogue
 
 import (
 	"context"
-	"database/sql"
 	"slices"
 	"time"
 )
 
-// The column due is the queue of repairs. A blob whose copies may be damaged has a time there, so
-// nothing can be forgotten between a table and a queue.
+// A blob needs a repair if its column due is set, or if one of its stores is not active. Both follow
+// from the rows themselves, so nothing can be forgotten between a table and a queue.
 
-// repairAgain is how much later a blob is due again if its repair does not succeed.
-const repairAgain = 5 * time.Minute
+// The pause between two attempts to repair a blob grows by retryStep each time, up to retryMost.
+const (
+	retryStep = 10 * time.Second
+	retryMost = 10 * time.Minute
+)
 
-// Suspect says that a copy of a blob is missing or altered.
-func (c *Catalogue) Suspect(ctx context.Context, id BlobID) error {
-	_, err := c.exec(ctx, "UPDATE blob SET due = $1 WHERE id = $2 AND due IS NULL", time.Now().UnixMilli(), id[:])
-	return err
-}
-
-// SuspectAbsent says that all stores but the present ones are gone, with their copies.
-func (c *Catalogue) SuspectAbsent(ctx context.Context, present []int) error {
-	var places []string
-	if err := query(ctx, c.reads, func(rows *sql.Rows) error {
-		var text string
-		if err := rows.Scan(&text); err != nil {
-			return err
-		}
-		stores, err := splitIDs(text)
-		if slices.ContainsFunc(stores, func(id int) bool { return !slices.Contains(present, id) }) {
-			places = append(places, text)
-		}
-		return err
-	}, "SELECT DISTINCT stores FROM blob"); err != nil {
-		return err
-	}
-	for _, text := range places {
-		for { // in parts, so that other changes need not wait
-			result, err := c.exec(ctx, "UPDATE blob SET due = $1 WHERE id IN (SELECT id FROM blob WHERE stores = $2 AND due IS NULL ORDER BY id LIMIT 10000)", time.Now().UnixMilli(), text)
-			if err != nil {
-				return err
-			}
-			if n, err := result.RowsAffected(); err != nil || n == 0 {
-				if err != nil {
-					return err
-				}
-				break
-			}
-		}
-	}
-	return nil
-}
-
-// Due returns blobs to repair. Unless Move ends it, a repair is due again later.
-func (c *Catalogue) Due(ctx context.Context, limit int) (blobs []Blob, err error) {
-	err = c.change(ctx, func(tx *transaction) error {
-		now := time.Now()
-		if err := query(ctx, tx, func(rows *sql.Rows) error {
-			b, err := scanBlob(rows.Scan)
-			blobs = append(blobs, b)
-			return err
-		}, blobColumns+"WHERE due <= $1 AND refs > 0 ORDER BY due LIMIT $2", now.UnixMilli(), limit); err != nil {
-			return err
-		}
-		for _, b := range blobs {
-			if _, err := tx.ExecContext(ctx, "UPDATE blob SET due = $1 WHERE id = $2", now.Add(repairAgain).UnixMilli(), b.ID[:]); err != nil {
-				return err
-			}
-		}
-		return nil
+// Suspect notes that a copy of a blob may be missing or altered.
+func (c *Catalogue) Suspect(ctx context.Context, b Blob) error {
+	return c.change(ctx, func(tx *transaction) error {
+		return tx.write(b.Rule.Lock, "UPDATE blob SET due = $1 WHERE id = $2 AND due IS NULL", time.Now().UnixMilli(), b.ID[:])
 	})
+}
+
+func (s session) needRepair(limit int) ([]Blob, error) {
+	u, err := s.usage()
+	if err != nil {
+		return nil, err
+	}
+	// Half of the limit at most, so that blobs whose repair keeps failing do not hold up a drain.
+	blobs, err := all(s, scanBlob, selectBlob+"WHERE b.due <= $1 ORDER BY b.due LIMIT $2", time.Now().UnixMilli(), limit/2)
+	for _, p := range u.Placements {
+		if err == nil && len(blobs) < limit && !u.Stores.AreActive(p.Stores) {
+			var more []Blob
+			more, err = all(s, scanBlob, selectBlob+"WHERE b.placement = $1 AND b.due IS NULL LIMIT $2", p.id, limit-len(blobs))
+			blobs = append(blobs, more...)
+		}
+	}
 	return blobs, err
 }
 
-// Move says that a blob now lies in other stores, and that its copies there are good. Error: ErrBlob,
-// if the blob was moved or condemned meanwhile.
-func (c *Catalogue) Move(ctx context.Context, from Blob, stores []int) error {
-	result, err := c.exec(ctx, "UPDATE blob SET stores = $1, due = NULL WHERE id = $2 AND stores = $3 AND refs >= 0", joinIDs(stores), from.ID[:], joinIDs(from.Stores))
-	return affected(result, err, ErrBlob)
+// Claim returns blobs that need a repair. They are not returned again for a while, at any gateway.
+func (c *Catalogue) Claim(ctx context.Context, limit int) (blobs []Blob, err error) {
+	// Most calls find nothing, and need not wait for changes.
+	if blobs, err = c.reader(ctx).needRepair(limit); err != nil || len(blobs) == 0 {
+		return nil, err
+	}
+	err = c.change(ctx, func(tx *transaction) (err error) {
+		blobs, err = tx.needRepair(limit)
+		for _, b := range blobs {
+			if err == nil { // a claim stays out of the backup
+				_, err = tx.exec("UPDATE blob SET due = $1 + (attempts + 1) * $2, attempts = attempts + CASE WHEN attempts + 1 < $3 THEN 1 ELSE 0 END WHERE id = $4",
+					time.Now().UnixMilli(), retryStep.Milliseconds(), int64(retryMost/retryStep), b.ID[:])
+			}
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return blobs, nil
+}
+
+// Move replaces the copies of a blob. Its repair ends if all copies were verified, and meet its rule.
+// Errors: ErrNoBlob, ErrCopies.
+func (c *Catalogue) Move(ctx context.Context, from Blob, copies []Copy, verified bool) error {
+	to := from
+	to.Copies = copies
+	return c.change(ctx, func(tx *transaction) error {
+		stores, err := tx.stores()
+		if err != nil {
+			return err
+		}
+		due, err := stores.judge(to, from.Copies)
+		if err != nil {
+			return err
+		}
+		if !verified && slices.Equal(copies, from.Copies) {
+			return nil
+		}
+		if !verified {
+			due = time.Now().Add(retryStep).UnixMilli()
+		}
+		n, err := tx.count(to.Rule.Lock, "UPDATE blob SET placement = $1, tags = $2, due = $3, attempts = 0 WHERE id = $4 AND tags = $5",
+			to.placementID(), to.packTags(), due, to.ID[:], from.packTags())
+		if err != nil {
+			return err
+		}
+		if n == 0 {
+			return ErrNoBlob
+		}
+		if err := tx.place(to); err != nil {
+			return err
+		}
+		return tx.unplace(from)
+	})
+}
+
+// Backlog returns the number of blobs that need a repair, and of those whose repair keeps failing.
+func (c *Catalogue) Backlog(ctx context.Context, u Usage) (due, failing int64, err error) {
+	counts := map[int64]int64{} // by placement
+	err = c.reader(ctx).each(func(scan scanner) error {
+		var id, n, failed int64
+		err := scan(&id, &n, &failed)
+		counts[id], failing = n, failing+failed
+		return err
+	}, "SELECT placement, count(*), count(CASE WHEN attempts > 2 THEN 1 END) FROM blob WHERE due IS NOT NULL GROUP BY placement")
+	for _, p := range u.Placements {
+		if u.Stores.AreActive(p.Stores) {
+			due += counts[p.id]
+		} else {
+			due += p.Blobs
+		}
+	}
+	return due, failing, err
 }

@@ -2,19 +2,16 @@ package catalogue
 
 import (
 	"context"
-	"crypto/md5"
-	"crypto/rand"
-	"database/sql"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
-	"fmt"
-	"strings"
 	"time"
 )
 
-// MinPart is the least size of a part that is not the last one, as in S3.
-const MinPart = 5 << 20
+// ErrNoUpload means that an upload does not exist, or has ended.
+var ErrNoUpload = errors.New("catalogue: there is no such upload")
+
+// maxParts is the greatest number of a part, as in S3.
+const maxParts = 10000
 
 // Upload is a multipart upload that is not complete.
 type Upload struct {
@@ -29,176 +26,134 @@ type Part struct {
 	Number   int
 	Size     int64
 	ETag     string // without quotes
+	Checksum string // by the algorithm of the upload
 	Modified time.Time
 	Segments []Segment
 }
 
 // CreateUpload begins an upload, and returns its id.
-func (c *Catalogue) CreateUpload(ctx context.Context, bucket int, key string, meta Meta) (string, error) {
-	id := rand.Text()
-	_, err := c.exec(ctx, "INSERT INTO upload (id, bucket, key, meta, created) VALUES ($1, $2, $3, $4, $5)", id, bucket, []byte(key), encode(meta), time.Now().UnixMilli())
+func (c *Catalogue) CreateUpload(ctx context.Context, bucket int64, key string, meta Meta) (id string, err error) {
+	err = c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) error {
+		id = tx.newID()
+		return tx.write(b.Rule.Lock, "INSERT INTO upload VALUES ($1, $2, $3, $4, $5)", b.ID, []byte(key), []byte(id), encode(meta), time.Now().UnixMilli())
+	})
 	return id, err
 }
 
-type rower interface {
-	QueryRowContext(context.Context, string, ...any) *sql.Row
-}
+const (
+	selectUpload = "SELECT id, key, meta, created FROM upload "
+	oneUpload    = "WHERE bucket = $1 AND key = $2 AND id = $3"
+)
 
-func upload(ctx context.Context, db rower, bucket int, key, id string) (Upload, error) {
-	u := Upload{ID: id, Key: key}
-	var meta string
+func scanUpload(scan scanner) (u Upload, err error) {
+	var meta []byte
 	var created int64
-	err := db.QueryRowContext(ctx, "SELECT meta, created FROM upload WHERE id = $1 AND bucket = $2 AND key = $3", id, bucket, []byte(key)).Scan(&meta, &created)
-	if errors.Is(err, sql.ErrNoRows) {
-		return u, ErrNoUpload
-	}
-	if err != nil {
-		return u, err
+	if err := scan(&u.ID, &u.Key, &meta, &created); err != nil {
+		return u, orMissing(err, ErrNoUpload)
 	}
 	u.Created = time.UnixMilli(created)
-	return u, json.Unmarshal([]byte(meta), &u.Meta)
+	err = json.Unmarshal(meta, &u.Meta)
+	return u, err
+}
+
+func (s session) upload(bucket int64, key, id string) (Upload, error) {
+	return scanUpload(s.row(selectUpload+oneUpload, bucket, []byte(key), []byte(id)))
 }
 
 // Upload returns an upload. Error: ErrNoUpload.
-func (c *Catalogue) Upload(ctx context.Context, bucket int, key, id string) (Upload, error) {
-	return upload(ctx, c.reads, bucket, key, id)
+func (c *Catalogue) Upload(ctx context.Context, bucket int64, key, id string) (Upload, error) {
+	return c.reader(ctx).upload(bucket, key, id)
 }
 
-// Uploads returns uploads whose keys begin with prefix, without their Meta. They are sorted by key and
-// id, and follow the upload with the given key and id.
-func (c *Catalogue) Uploads(ctx context.Context, bucket int, prefix, key, id string, limit int) (all []Upload, err error) {
-	err = query(ctx, c.reads, func(rows *sql.Rows) error {
-		var u Upload
-		var key []byte
-		var created int64
-		err := rows.Scan(&u.ID, &key, &created)
-		u.Key, u.Created = string(key), time.UnixMilli(created)
-		if err == nil && !strings.HasPrefix(u.Key, prefix) {
-			return errEnd
+// changeUpload runs a change, unless the upload has ended meanwhile.
+func (c *Catalogue) changeUpload(ctx context.Context, bucket int64, u Upload, f func(*transaction, Bucket) error) error {
+	return c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) error {
+		if _, err := tx.upload(b.ID, u.Key, u.ID); err != nil {
+			return err
 		}
-		all = append(all, u)
-		return err
-	}, "SELECT id, key, created FROM upload WHERE bucket = $1 AND key >= $2 AND (key, id) > ($3, $4) ORDER BY key, id LIMIT $5", bucket, []byte(prefix), []byte(key), id, limit)
-	if errors.Is(err, errEnd) {
-		err = nil
-	}
-	return all, err
+		return f(tx, b)
+	})
 }
 
-// PutPart adds a part to an upload, or replaces it.
-func (c *Catalogue) PutPart(ctx context.Context, bucket int, key, id string, p Part, blobs []Blob) error {
-	return c.change(ctx, func(tx *transaction) error {
-		if _, err := upload(ctx, tx, bucket, key, id); err != nil {
+// PutPart adds a part to an upload, or replaces it. blobs are the new blobs of all its segments.
+func (c *Catalogue) PutPart(ctx context.Context, bucket int64, u Upload, p Part, blobs []Blob) error {
+	return c.changeUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
+		if err := tx.addBlobs(blobs); err != nil {
 			return err
 		}
-		if err := addBlobs(ctx, tx, blobs); err != nil {
+		if err := tx.dropParts(b, u, p.Number, p.Number); err != nil {
 			return err
 		}
-		if err := refer(ctx, tx, p.Segments, 1); err != nil {
-			return err
-		}
-		if err := dropParts(ctx, tx, "upload = $1 AND number = $2", id, p.Number); err != nil {
-			return err
-		}
-		_, err := tx.ExecContext(ctx, "INSERT INTO part (upload, number, size, etag, modified, segments) VALUES ($1, $2, $3, $4, $5, $6)",
-			id, p.Number, p.Size, p.ETag, p.Modified.UnixMilli(), pack(p.Segments))
-		return err
+		return tx.write(b.Rule.Lock, "INSERT INTO part VALUES ($1, $2, $3, $4, $5, $6, $7)",
+			[]byte(u.ID), p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(), pack(p.Segments))
 	})
 }
 
 // Parts returns the parts of an upload after a number, in order.
-func (c *Catalogue) Parts(ctx context.Context, id string, after, limit int) ([]Part, error) {
-	return parts(ctx, c.reads, "upload = $1 AND number > $2 ORDER BY number LIMIT $3", id, after, limit)
+func (c *Catalogue) Parts(ctx context.Context, u Upload, after, limit int) ([]Part, error) {
+	return c.reader(ctx).parts(u, after+1, maxParts, limit)
 }
 
-func parts(ctx context.Context, db querier, where string, args ...any) (all []Part, err error) {
-	err = query(ctx, db, func(rows *sql.Rows) error {
-		var p Part
+const someParts = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
+
+func (s session) parts(u Upload, first, last, limit int) ([]Part, error) {
+	return all(s, func(scan scanner) (p Part, err error) {
 		var packed []byte
 		var modified int64
-		if err := rows.Scan(&p.Number, &p.Size, &p.ETag, &modified, &packed); err != nil {
-			return err
+		if err := scan(&p.Number, &p.Size, &p.ETag, &p.Checksum, &modified, &packed); err != nil {
+			return p, err
 		}
 		p.Modified = time.UnixMilli(modified)
-		p.Segments, err = unpack(packed)
-		all = append(all, p)
-		return err
-	}, "SELECT number, size, etag, modified, segments FROM part WHERE "+where, args...)
-	return all, err
+		p.Segments, err = unpack[Segment](packed)
+		return p, err
+	}, "SELECT number, size, etag, checksum, modified, segments "+someParts+" ORDER BY number LIMIT $4", []byte(u.ID), first, last, limit)
 }
 
-func dropParts(ctx context.Context, tx *transaction, where string, args ...any) error {
-	dropped, err := parts(ctx, tx, where, args...)
-	if err != nil {
+func (tx *transaction) dropParts(b Bucket, u Upload, first, last int) error {
+	parts, err := tx.parts(u, first, last, maxParts)
+	if err != nil || len(parts) == 0 {
 		return err
 	}
-	for _, p := range dropped {
-		if err := refer(ctx, tx, p.Segments, -1); err != nil {
-			return err
-		}
+	var segments []Segment
+	for _, p := range parts {
+		segments = append(segments, p.Segments...)
 	}
-	_, err = tx.ExecContext(ctx, "DELETE FROM part WHERE "+where, args...)
-	return err
+	if err := tx.refer(b.Rule.Lock, segments, -1); err != nil {
+		return err
+	}
+	return tx.write(b.Rule.Lock, "DELETE "+someParts, []byte(u.ID), first, last)
 }
 
-// Complete makes an object of the parts whose numbers and ETags are given. It moves no byte. The
-// upload and its other parts are gone afterwards.
-func (c *Catalogue) Complete(ctx context.Context, bucket int, key, id string, chosen []Part, when Condition) (o Object, err error) {
-	err = c.change(ctx, func(tx *transaction) error {
-		u, err := upload(ctx, tx, bucket, key, id)
+// Complete ends an upload with the object that assemble makes of its parts. It moves no byte. No part
+// changes while assemble runs.
+func (c *Catalogue) Complete(ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Condition) (o Object, err error) {
+	err = c.changeUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
+		parts, err := tx.parts(u, 1, maxParts, maxParts)
 		if err != nil {
 			return err
 		}
-		has, err := parts(ctx, tx, "upload = $1", id)
-		if err != nil {
+		if o, err = assemble(parts); err != nil {
 			return err
 		}
-		known := map[int]Part{}
-		for _, p := range has {
-			known[p.Number] = p
-		}
-		o = Object{Key: key, Modified: time.Now(), Meta: u.Meta}
-		sums := md5.New()
-		for i, want := range chosen {
-			p, ok := known[want.Number]
-			sum, err := hex.DecodeString(p.ETag)
-			switch {
-			case !ok || p.ETag != want.ETag || err != nil:
-				return ErrPart
-			case i > 0 && want.Number <= chosen[i-1].Number:
-				return ErrPartOrder
-			case i < len(chosen)-1 && p.Size < MinPart:
-				return ErrPartSize
-			}
-			sums.Write(sum)
-			o.Size, o.Segments = o.Size+p.Size, append(o.Segments, p.Segments...)
-		}
-		if len(chosen) == 0 {
-			return ErrPart
-		}
-		o.ETag = fmt.Sprintf("%x-%d", sums.Sum(nil), len(chosen))
-		if err := put(ctx, tx, bucket, o, when); err != nil {
+		if err := tx.refer(b.Rule.Lock, o.Segments, 1); err != nil {
 			return err
 		}
-		return end(ctx, tx, id)
+		if o, err = tx.push(b, o, when); err != nil {
+			return err
+		}
+		return tx.endUpload(b, u)
 	})
 	return o, err
 }
 
 // Abort ends an upload without an object.
-func (c *Catalogue) Abort(ctx context.Context, bucket int, key, id string) error {
-	return c.change(ctx, func(tx *transaction) error {
-		if _, err := upload(ctx, tx, bucket, key, id); err != nil {
-			return err
-		}
-		return end(ctx, tx, id)
-	})
+func (c *Catalogue) Abort(ctx context.Context, bucket int64, u Upload) error {
+	return c.changeUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error { return tx.endUpload(b, u) })
 }
 
-func end(ctx context.Context, tx *transaction, id string) error {
-	if err := dropParts(ctx, tx, "upload = $1", id); err != nil {
+func (tx *transaction) endUpload(b Bucket, u Upload) error {
+	if err := tx.dropParts(b, u, 1, maxParts); err != nil {
 		return err
 	}
-	_, err := tx.ExecContext(ctx, "DELETE FROM upload WHERE id = $1", id)
-	return err
+	return tx.write(b.Rule.Lock, "DELETE FROM upload "+oneUpload, b.ID, []byte(u.Key), []byte(u.ID))
 }

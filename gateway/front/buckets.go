@@ -2,141 +2,153 @@ package front
 
 import (
 	"context"
+	"errors"
 	"strings"
+	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
-	"github.com/aws/aws-sdk-go-v2/service/s3/types"
+	"github.com/versity/versitygw/backend"
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
+	"github.com/spike-ha/spike-ha/gateway/access"
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/placement"
 )
 
-// CreateBucket creates a bucket of the caller's tenant, with the rule of the caller's access key.
-func (o *operations) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ []byte) error {
-	id, key, err := o.caller(ctx)
-	if err == nil && (key.Tenant == "" || key.Right < Own) {
-		err = s3err.GetAPIError(s3err.ErrAccessDenied)
-	}
-	if recorded := o.record(ctx, "bucket.create", id, *in.Bucket, Own, err); recorded != nil || err != nil {
-		return firstError(recorded, err)
-	}
-	if err := unsupported(ctx); err != nil {
+// CreateBucket creates a bucket of the caller's tenant.
+func (o *operations) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ []byte) (err error) {
+	defer o.translate(&err)
+	c, err := o.enterTenant(ctx, "CreateBucket", *in.Bucket)
+	if err != nil {
 		return err
 	}
-	err = o.Catalogue.CreateBucket(o.ctx, catalogue.Bucket{Name: *in.Bucket, Tenant: key.Tenant, Rule: key.Rule})
-	return o.answer(err, *in.Bucket, "")
+	b, err := c.newBucket(in)
+	if err != nil {
+		return err
+	}
+	// The catalogue decides. This look only spares the Nexus cluster a key that is never used.
+	switch was, err := o.Catalogue.Bucket(o.ctx, b.Name); {
+	case err == nil && was.Tenant == b.Tenant:
+		return s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, b.Name)
+	case err == nil:
+		return catalogue.ErrBucketExists
+	case !errors.Is(err, catalogue.ErrNoBucket):
+		return err
+	case !o.Stores.CanMeet(b.Rule):
+		return catalogue.ErrNoPlace
+	}
+	if b.ID, err = o.Secrets.CreateBucketKey(o.ctx, b.Name); err != nil {
+		return err
+	}
+	if err = o.Catalogue.CreateBucket(o.ctx, b); err != nil && !errors.Is(err, catalogue.ErrUnknown) {
+		o.deleteKey(b)
+	}
+	return err
 }
 
-func firstError(errs ...error) error {
-	for _, err := range errs {
-		if err != nil {
-			return err
+func (c *call) newBucket(in *s3.CreateBucketInput) (b catalogue.Bucket, err error) {
+	b = c.bucket.Bucket
+	b.Created, b.Ownership = time.Now(), string(in.ObjectOwnership)
+	if aws.ToBool(in.ObjectLockEnabledForBucket) {
+		b.Versioning, b.Locking = catalogue.Enabled, &catalogue.Locking{}
+	}
+	if b.Tags, err = backend.ParseCreateBucketTags(in.CreateBucketConfiguration.Tags); err != nil {
+		return b, err
+	}
+	if b.Rule, err = ruleOfTags(c.caller.Rule, b.Tags); err != nil {
+		return b, err
+	}
+	if b.Rule.Lock != c.caller.Rule.Lock && !c.canNarrowTo(b.Rule.Lock) {
+		return b, badRequest("InvalidTag", "Each country of region_lock must have a store, and be one that the caller may use.")
+	}
+	return b, c.checkHeaders()
+}
+
+// ruleOfTags applies the tags region_lock and storage_class to a rule. A tag cannot have a comma, so
+// "+" separates the countries.
+func ruleOfTags(rule placement.Rule, tags map[string]string) (_ placement.Rule, err error) {
+	if countries, ok := tags["region_lock"]; ok {
+		if rule.Lock, err = placement.ParseLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
+			return rule, badRequest("InvalidTag", "The tag region_lock takes codes of countries, such as DE+CH.")
 		}
 	}
-	return nil
+	if class, ok := tags["storage_class"]; ok {
+		rule.Class, err = placement.ClassOf(class)
+	}
+	return rule, err
+}
+
+// canNarrowTo reports whether each country of a lock has a store that the caller may use.
+func (c *call) canNarrowTo(lock placement.Lock) bool {
+	usable := map[string]bool{}
+	for _, m := range c.Stores.Members() {
+		usable[m.Country] = c.caller.Rule.Allows(m.Store.Store)
+	}
+	for country := range strings.SplitSeq(string(lock), ",") {
+		if !usable[country] {
+			return false
+		}
+	}
+	return true
+}
+
+func (o *operations) deleteKey(b catalogue.Bucket) {
+	if err := o.Secrets.DeleteBucketKey(o.ctx, b.Name, b.ID); err != nil {
+		o.Log.Warn("an unused key stays in the Nexus cluster", "error", err)
+	}
 }
 
 // ListBuckets returns the buckets of the caller's tenant.
 func (o *operations) ListBuckets(ctx context.Context, in s3response.ListBucketsInput) (r s3response.ListAllMyBucketsResult, err error) {
-	id, key, err := o.caller(ctx)
-	if err == nil && (key.Tenant == "" || key.Right < Read) {
-		err = s3err.GetAPIError(s3err.ErrAccessDenied)
-	}
-	if recorded := o.record(ctx, "bucket.list", id, "", Read, err); recorded != nil || err != nil {
-		return r, firstError(recorded, err)
-	}
-	buckets, err := o.Catalogue.Buckets(o.ctx, key.Tenant)
+	defer o.translate(&err)
+	c, err := o.enterTenant(ctx, "ListAllMyBuckets", "")
 	if err != nil {
-		return r, o.answer(err, "", "")
+		return r, err
 	}
-	r.Owner, r.Prefix = s3response.CanonicalUser{ID: key.Tenant, DisplayName: key.Tenant}, in.Prefix
+	buckets, err := o.Catalogue.Buckets(o.ctx, c.caller.Tenant)
+	r.Owner, r.Prefix = s3response.CanonicalUser(c.owner()), in.Prefix
 	for _, b := range buckets {
 		if !strings.HasPrefix(b.Name, in.Prefix) || b.Name <= in.ContinuationToken {
 			continue
 		}
-		if in.MaxBuckets > 0 && len(r.Buckets.Bucket) == int(in.MaxBuckets) {
-			r.ContinuationToken = r.Buckets.Bucket[len(r.Buckets.Bucket)-1].Name
+		if n := len(r.Buckets.Bucket); n > 0 && n == int(in.MaxBuckets) {
+			r.ContinuationToken = r.Buckets.Bucket[n-1].Name
 			break
 		}
 		r.Buckets.Bucket = append(r.Buckets.Bucket, s3response.ListAllMyBucketsEntry{Name: b.Name, CreationDate: b.Created})
 	}
-	return r, nil
-}
-
-// HeadBucket reports whether a bucket exists.
-func (o *operations) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (*s3.HeadBucketOutput, error) {
-	if _, _, err := o.enter(ctx, "bucket.head", Read, *in.Bucket, ""); err != nil {
-		return nil, err
-	}
-	return &s3.HeadBucketOutput{}, nil
-}
-
-// DeleteBucket deletes an empty bucket.
-func (o *operations) DeleteBucket(ctx context.Context, bucket string) error {
-	b, _, err := o.enter(ctx, "bucket.delete", Own, bucket, "")
-	if err != nil {
-		return err
-	}
-	return o.answer(o.Catalogue.DeleteBucket(o.ctx, b.ID), bucket, "")
-}
-
-// GetBucketVersioning says that there are no versions.
-func (o *operations) GetBucketVersioning(ctx context.Context, bucket string) (r s3response.GetBucketVersioningOutput, err error) {
-	_, _, err = o.enter(ctx, "bucket.versioning", Read, bucket, "")
 	return r, err
 }
 
-// list returns one page of a bucket's objects.
-func (o *operations) list(ctx context.Context, bucket string, q catalogue.Query) (contents []s3response.Object, prefixes []types.CommonPrefix, next string, err error) {
-	b, _, err := o.enter(ctx, "object.list", Read, bucket, q.Prefix)
-	if err != nil || q.Limit == 0 {
-		return nil, nil, "", err
-	}
-	page, err := o.Catalogue.List(o.ctx, b.ID, q)
-	if err != nil {
-		return nil, nil, "", o.answer(err, bucket, "")
-	}
-	for _, object := range page.Objects {
-		contents = append(contents, s3response.Object{Key: &object.Key, ETag: quoted(object.ETag), Size: &object.Size,
-			LastModified: &object.Modified, StorageClass: types.ObjectStorageClass(object.Meta.Class)})
-	}
-	for _, prefix := range page.Prefixes {
-		prefixes = append(prefixes, types.CommonPrefix{Prefix: &prefix})
-	}
-	return contents, prefixes, page.Next, nil
+func (c *call) owner() s3response.Owner {
+	return s3response.Owner{ID: c.bucket.Tenant, DisplayName: c.bucket.Tenant}
 }
 
-func quoted(etag string) *string { return aws.String(`"` + etag + `"`) }
-
-// given returns nil for an empty text, which then is not in the answer.
-func given(text string) *string {
-	if text == "" {
-		return nil
+// HeadBucket reports whether a bucket exists. The library also calls it for the bucket's location.
+func (o *operations) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (_ *s3.HeadBucketOutput, err error) {
+	defer o.translate(&err)
+	action := access.Action("ListBucket")
+	if isAskedFor(ctx, "location") {
+		action = "GetBucketLocation"
 	}
-	return &text
+	_, err = o.enter(ctx, action, *in.Bucket)
+	return &s3.HeadBucketOutput{}, err
 }
 
-// ListObjectsV2 lists objects by page.
-func (o *operations) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Input) (r s3response.ListObjectsV2Result, err error) {
-	prefix, delimiter, after, limit := aws.ToString(in.Prefix), aws.ToString(in.Delimiter), aws.ToString(in.StartAfter), aws.ToInt32(in.MaxKeys)
-	contents, prefixes, next, err := o.list(ctx, *in.Bucket, catalogue.Query{Prefix: prefix, Delimiter: delimiter, After: max(after, aws.ToString(in.ContinuationToken)), Limit: int(limit)})
+// DeleteBucket deletes an empty bucket, and its key.
+func (o *operations) DeleteBucket(ctx context.Context, name string) (err error) {
+	defer o.translate(&err)
+	c, err := o.enter(ctx, "DeleteBucket", name)
 	if err != nil {
-		return r, err
+		return err
 	}
-	return s3response.ListObjectsV2Result{Name: in.Bucket, Prefix: given(prefix), Delimiter: given(delimiter), StartAfter: given(after), MaxKeys: &limit,
-		ContinuationToken: given(aws.ToString(in.ContinuationToken)), NextContinuationToken: given(next), IsTruncated: aws.Bool(next != ""),
-		KeyCount: aws.Int32(int32(len(contents) + len(prefixes))), Contents: contents, CommonPrefixes: prefixes}, nil
-}
-
-// ListObjects is the older form of ListObjectsV2, which some clients still use.
-func (o *operations) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (r s3response.ListObjectsResult, err error) {
-	prefix, delimiter, marker, limit := aws.ToString(in.Prefix), aws.ToString(in.Delimiter), aws.ToString(in.Marker), aws.ToInt32(in.MaxKeys)
-	contents, prefixes, next, err := o.list(ctx, *in.Bucket, catalogue.Query{Prefix: prefix, Delimiter: delimiter, After: marker, Limit: int(limit)})
-	if err != nil {
-		return r, err
+	switch err = o.Catalogue.DeleteBucket(o.ctx, c.bucket.ID); {
+	case err == nil:
+		o.deleteKey(c.bucket.Bucket)
+	case errors.Is(err, catalogue.ErrNotEmpty) && c.bucket.Versioning != "":
+		return s3err.GetBucketErr(s3err.ErrVersionedBucketNotEmpty, name)
 	}
-	return s3response.ListObjectsResult{Name: in.Bucket, Prefix: given(prefix), Delimiter: given(delimiter), Marker: given(marker), MaxKeys: &limit,
-		NextMarker: given(next), IsTruncated: aws.Bool(next != ""), Contents: contents, CommonPrefixes: prefixes}, nil
+	return err
 }

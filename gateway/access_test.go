@@ -1,0 +1,180 @@
+package gateway_test
+
+import (
+	"bufio"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+
+	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/node/nodetest"
+)
+
+func TestAccess(t *testing.T) {
+	t.Parallel()
+	g := newWorld(t, "de-2", "ch-1").newGateway().start(t)
+	g.createBucket(t, "photos")
+	owner, stranger, bucket, body := g.as("owner"), g.as("stranger"), new("photos"), bytesOf(100)
+	check(t, upload(owner, "photos", "private", body))
+	check(t, upload(owner, "photos", "shared/a", body))
+	read := func(c *s3.Client, key string) func() error {
+		return func() error { return errOf(download(c, "photos", key)) }
+	}
+	setPolicy := func(t *testing.T, statements string) {
+		check(t, errOf(owner.PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{Bucket: bucket, Policy: new(`{"Version":"2012-10-17","Statement":[` + statements + `]}`)})))
+	}
+	deletePolicy := func(t *testing.T) {
+		check(t, errOf(owner.DeleteBucketPolicy(t.Context(), &s3.DeleteBucketPolicyInput{Bucket: bucket})))
+	}
+
+	t.Run("RightsAreBounds", func(t *testing.T) {
+		check(t, errOf(stranger.CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new("loot")})))
+		for _, err := range []error{
+			read(stranger, "private")(),
+			errOf(stranger.CopyObject(t.Context(), &s3.CopyObjectInput{Bucket: new("loot"), Key: new("x"), CopySource: new("photos/private")})),
+			upload(g.as("reader"), "photos", "private", nil),
+			errOf(g.as("reader").DeleteObject(t.Context(), &s3.DeleteObjectInput{Bucket: bucket, Key: new("private")})),
+			errOf(g.as("writer").CreateBucket(t.Context(), &s3.CreateBucketInput{Bucket: new("mine")})),
+			errOf(g.as("writer").DeleteBucketPolicy(t.Context(), &s3.DeleteBucketPolicyInput{Bucket: bucket})),
+		} {
+			refused(t, err, "AccessDenied")
+		}
+		refused(t, read(g.as("unknown"), "private")(), "InvalidAccessKeyId")
+		refused(t, read(g.with(aws.Credentials{AccessKeyID: "owner", SecretAccessKey: "guessed"}), "private")(), "SignatureDoesNotMatch")
+		if out, err := stranger.ListBuckets(t.Context(), &s3.ListBucketsInput{}); err != nil || len(out.Buckets) != 1 {
+			t.Errorf("another tenant sees %v, %v", out, err)
+		}
+	})
+
+	t.Run("DecisionsAreOnRecord", func(t *testing.T) {
+		files, _ := filepath.Glob(filepath.Join(g.data, "audit", "*"))
+		var records string
+		for _, file := range files {
+			text, _ := os.ReadFile(file)
+			records += string(text)
+		}
+		for _, want := range []string{`"caller":"owner","op":"s3:PutObject"`, `"caller":"stranger","op":"s3:GetObject"`, `"op":"s3:Authenticate"`} {
+			check(t, expect(strings.Contains(records, want), "no record has %s", want))
+		}
+	})
+
+	t.Run("NoRouteIsOpenToOutsiders", func(t *testing.T) {
+		for _, method := range []string{"GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"} {
+			for _, path := range []string{"/photos", "/photos/private"} {
+				for query := range strings.FieldsSeq("x acl attributes cors delete legal-hold list-type=2 location object-lock ownershipControls policy policyStatus " +
+					"retention tagging uploads uploadId=1 uploadId=1&partNumber=1 versioning versions versionId=null website location&versioning") {
+					for _, signed := range []bool{false, true} {
+						r, err := http.NewRequestWithContext(t.Context(), method, "https://"+g.address()+path+"?"+query, nil)
+						check(t, err)
+						if r.Header.Set("X-Amz-Content-Sha256", "UNSIGNED-PAYLOAD"); signed {
+							key := aws.Credentials{AccessKeyID: "stranger", SecretAccessKey: secretOf("stranger")}
+							check(t, v4.NewSigner().SignHTTP(t.Context(), key, r, "UNSIGNED-PAYLOAD", "s3", "us-east-1", time.Now()))
+						}
+						answer, err := g.base.HTTPClient.Do(r)
+						check(t, err)
+						answer.Body.Close()
+						if status := answer.StatusCode; status < 400 || status == 404 || status == 500 {
+							t.Errorf("%s %s, signed: %t: %s", method, r.URL, signed, answer.Status)
+						}
+					}
+				}
+			}
+		}
+		g.same(t, "photos", "private", body)
+	})
+
+	t.Run("PoliciesShareAndDeny", func(t *testing.T) {
+		defer deletePolicy(t)
+		setPolicy(t, `{"Effect":"Allow","Principal":"stranger","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"},
+			{"Effect":"Allow","Principal":"stranger","Action":"s3:ListBucket","Resource":"arn:aws:s3:::photos","Condition":{"StringLike":{"s3:prefix":"shared/*"}}},
+			{"Effect":"Deny","Principal":"reader","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/*","Condition":{"IpAddress":{"aws:SourceIp":"127.0.0.0/8"}}}`)
+		check(t, read(stranger, "shared/a")())
+		check(t, read(owner, "private")()) // although the policy does not name the owner
+		check(t, errOf(stranger.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: bucket, Prefix: new("shared/")})))
+		refused(t, errOf(stranger.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: bucket})), "AccessDenied")
+		refused(t, read(stranger, "private")(), "AccessDenied")
+		refused(t, read(stranger, "shared/../private")(), "NoSuchKey")
+		refused(t, read(g.as("reader"), "private")(), "AccessDenied")
+		setPolicy(t, `{"Effect":"Allow","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/*"}`)
+		refused(t, read(g.as("", func(o *s3.Options) { o.Credentials = aws.AnonymousCredentials{} }), "private")(), "AccessDenied")
+	})
+
+	t.Run("AnOwnerCannotBeLockedOut", func(t *testing.T) {
+		setPolicy(t, `{"Effect":"Deny","Principal":"*","Action":"s3:*","Resource":["arn:aws:s3:::photos","arn:aws:s3:::photos/*"]}`)
+		refused(t, read(owner, "private")(), "AccessDenied")
+		deletePolicy(t)
+		check(t, read(owner, "private")())
+	})
+
+	t.Run("AnIdentityBecomesCredentials", func(t *testing.T) {
+		defer deletePolicy(t)
+		workload := g.control("/shop/web")
+		given, err := workload.Credentials(t.Context())
+		check(t, err)
+		if end := g.nexus.Source("/shop/web").Expiry(); given.Expiration.After(end) {
+			t.Errorf("the credentials end at %s, the SVID at %s", given.Expiration, end)
+		}
+		session := g.with(aws.Credentials{AccessKeyID: given.AccessKeyID, SecretAccessKey: given.SecretAccessKey, SessionToken: given.SessionToken})
+		refused(t, read(session, "shared/a")(), "AccessDenied")
+		setPolicy(t, `{"Effect":"Allow","Principal":"arn:aws:iam:::spiffe/`+nodetest.Domain+`/shop/*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"}`)
+		check(t, read(session, "shared/a")())
+		g.put("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.Domain+"/shop/", "tenant", "acme", "right", "read")
+		becomes(t, "", read(session, "private"))
+		g.put("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.Domain+"/shop/web", "tenant", "acme", "right", "none")
+		becomes(t, "AccessDenied", read(session, "private"))
+		g.put("sessions", "key", strings.Repeat("0f", 32))
+		becomes(t, "InvalidToken", read(session, "shared/a"))
+		refused(t, errOf(workload.Status(t.Context())), "denied")
+		refused(t, errOf(workload.Remove(t.Context(), objects.RemoveRequest{Name: "de-1", Force: true})), "denied")
+	})
+
+	t.Run("RevokedKeysEnd", func(t *testing.T) {
+		g.createBucket(t, "copies")
+		check(t, errOf(owner.CopyObject(t.Context(), &s3.CopyObjectInput{Bucket: new("copies"), Key: new("a"), CopySource: new("photos/private")})))
+		revoked := map[string]string{"keys/writer": "InvalidAccessKeyId"}
+		for path, err := range g.operator.Names(t.Context(), client.ListRequest{Prefix: "objects/buckets/photos/"}) {
+			check(t, err)
+			revoked[strings.TrimPrefix(path, "objects/")] = "AccessDenied"
+		}
+		check(t, expect(len(revoked) == 2, "%v", revoked))
+		for name, answer := range revoked {
+			undo, begin := g.revoke(t, name), time.Now()
+			becomes(t, answer, read(g.as("writer"), "private"))
+			t.Logf("%s ended after %s", name, time.Since(begin))
+			g.same(t, "copies", "a", body)
+			undo()
+			becomes(t, "", read(g.as("writer"), "private"))
+		}
+	})
+
+	t.Run("OutsidersKeepNoClientOut", func(t *testing.T) {
+		for range 2100 { // more than the port keeps
+			c, err := net.Dial("tcp", g.address())
+			check(t, err)
+			defer c.Close()
+		}
+		for _, target := range []string{"POST /photos", "POST /photos?delete", "PUT /photos/a?tagging", "PUT /photos/?policy"} {
+			c, err := tls.Dial("tcp", g.address(), &tls.Config{InsecureSkipVerify: true})
+			check(t, err)
+			defer c.Close()
+			fmt.Fprintf(c, "%s HTTP/1.1\r\nHost: x\r\nContent-Length: 4000000000\r\n\r\n%s", target, make([]byte, 10000))
+			check(t, c.CloseWrite())
+			answer, err := http.ReadResponse(bufio.NewReader(c), nil)
+			if err != nil || answer.StatusCode != http.StatusBadRequest {
+				t.Errorf("%s with 4 GB: %v, %v", target, answer, err)
+			}
+		}
+		g.same(t, "photos", "private", body)
+	})
+}

@@ -1,0 +1,89 @@
+package front
+
+import (
+	"errors"
+	"io"
+	"net/http"
+
+	"github.com/versity/versitygw/s3err"
+
+	"github.com/spike-ha/spike-ha/gateway/access"
+	"github.com/spike-ha/spike-ha/gateway/blobs"
+	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/gateway/secrets"
+	"github.com/spike-ha/spike-ha/placement"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+var (
+	errDenied   = s3err.GetAPIError(s3err.ErrAccessDenied)
+	errInternal = s3err.GetAPIError(s3err.ErrInternalError)
+	errNexus    = slowDown("The gateway cannot use its Nexus cluster.")
+)
+
+func badRequest(code, message string) s3err.APIError {
+	return s3err.APIError{Code: code, Description: message, HTTPStatusCode: http.StatusBadRequest}
+}
+
+// slowDown is the answer after which all clients retry.
+func slowDown(why string) s3err.APIError {
+	return s3err.APIError{Code: "SlowDown", Description: why + " Nothing was changed.", HTTPStatusCode: http.StatusServiceUnavailable}
+}
+
+// answers is the only table of errors. The first row that fits decides.
+var answers = []struct {
+	cause  error
+	answer s3err.S3Error
+}{
+	{catalogue.ErrUnknown, errInternal},
+	{catalogue.ErrUnavailable, slowDown("The catalogue's database does not answer.")},
+	{catalogue.ErrNoBucket, s3err.GetAPIError(s3err.ErrNoSuchBucket)},
+	{catalogue.ErrNotEmpty, s3err.GetAPIError(s3err.ErrBucketNotEmpty)},
+	{catalogue.ErrBucketExists, s3err.GetAPIError(s3err.ErrBucketAlreadyExists)},
+	{catalogue.ErrNoObject, s3err.GetAPIError(s3err.ErrNoSuchKey)},
+	{catalogue.ErrNoVersion, s3err.GetAPIError(s3err.ErrNoSuchVersion)},
+	{catalogue.ErrVersionID, s3err.GetInvalidArgumentErr(s3err.InvalidArgVersionId, "")},
+	{catalogue.ErrLocked, s3err.GetAPIError(s3err.ErrObjectLocked)},
+	{catalogue.ErrNoUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
+	{catalogue.ErrNoBlob, slowDown("The object has changed meanwhile.")},
+	{catalogue.ErrCopies, slowDown("The stores have changed meanwhile, or the upload took too long.")},
+	{catalogue.ErrNoPlace, slowDown("Too few stores fit the storage class and the region lock; an operator has to add one.")},
+	{blobs.ErrBusy, slowDown("Too many uploads are under way.")},
+	{blobs.ErrTooFew, slowDown("Too few stores took a copy.")},
+	{blobs.ErrNoCopy, slowDown("No store returned a good copy.")},
+	{blobs.ErrTooLong, s3err.GetAPIError(s3err.ErrContentLengthMismatch)},
+	{io.ErrUnexpectedEOF, s3err.GetAPIError(s3err.ErrIncompleteBody)},
+	{placement.ErrClass, badRequest("InvalidStorageClass", "The storage classes here are STANDARD, STANDARD_IA and ONEZONE_IA.")},
+	{access.ErrNoKey, errDenied},
+	{access.ErrToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
+	{access.ErrExpired, badRequest("ExpiredToken", "The session has ended; get new credentials.")},
+	{secrets.ErrStale, errNexus},
+	{secrets.ErrRevoked, s3err.APIError{Code: "AccessDenied", Description: "An operator has revoked the key of this bucket.", HTTPStatusCode: http.StatusForbidden}},
+}
+
+func toS3(err error) s3err.S3Error {
+	for _, row := range answers {
+		if errors.Is(err, row.cause) {
+			return row.answer
+		}
+	}
+	if answer, ok := errors.AsType[s3err.S3Error](err); ok {
+		return answer
+	}
+	if _, ok := errors.AsType[*secret.Error](err); ok {
+		return errNexus
+	}
+	return errInternal
+}
+
+// translate turns the error of an operation into one of S3. Each operation defers it.
+func (o *operations) translate(err *error) {
+	if *err == nil {
+		return
+	}
+	answer := toS3(*err)
+	if base := answer.BaseError(); base == errInternal || base == errNexus {
+		o.Log.Error("a request failed", "error", *err)
+	}
+	*err = answer
+}

@@ -1,0 +1,149 @@
+package testkit
+
+import (
+	"bytes"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/spike-ha/spike-ha/internal/process"
+)
+
+// Postgres is a PostgreSQL server that ends with the test.
+type Postgres struct {
+	t        testing.TB
+	bin, dir string
+	spawner  *process.Spawner
+	server   *exec.Cmd
+}
+
+// unprivileged is the user that runs the server if the test runs as root, which PostgreSQL refuses.
+const unprivileged = 65534
+
+// StartPostgres starts a server. If none is installed, it skips the test, except in CI.
+func StartPostgres(t testing.TB) *Postgres {
+	t.Helper()
+	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/initdb")
+	if path, err := exec.LookPath("initdb"); err == nil {
+		found = append(found, path)
+	}
+	if len(found) == 0 && os.Getenv("CI") != "" {
+		t.Fatal("PostgreSQL is not installed")
+	} else if len(found) == 0 {
+		t.Skip("NOT TESTED: PostgreSQL is not installed")
+	}
+	dir, err := os.MkdirTemp("", "pg") // short, because the paths of sockets are limited
+	Check(t, err)
+	p := &Postgres{t: t, bin: filepath.Dir(found[len(found)-1]), dir: dir, spawner: process.NewSpawner()}
+	t.Cleanup(func() { p.Crash(); p.spawner.Close(); os.RemoveAll(dir) })
+	if os.Getuid() == 0 {
+		Check(t, os.Chown(dir, unprivileged, unprivileged))
+	}
+	if out, err := p.command("initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-A", "trust", "-U", "test").CombinedOutput(); err != nil {
+		t.Fatalf("initdb: %v\n%s", err, out)
+	}
+	p.Start()
+	return p
+}
+
+func (p *Postgres) command(program string, args ...string) *exec.Cmd {
+	cmd := exec.Command(filepath.Join(p.bin, program), append(args, "-D", filepath.Join(p.dir, "data"))...)
+	cmd.Dir, cmd.SysProcAttr = p.dir, &syscall.SysProcAttr{Pdeathsig: syscall.SIGQUIT}
+	if os.Getuid() == 0 {
+		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: unprivileged, Gid: unprivileged}
+	}
+	return cmd
+}
+
+// Start starts the server again after Crash, and waits until it answers.
+func (p *Postgres) Start() {
+	p.t.Helper()
+	p.server = p.command("postgres", "-k", p.dir, "-h", "")
+	Check(p.t, p.spawner.Do(p.server.Start))
+	for deadline := time.Now().Add(2 * time.Minute); ; time.Sleep(20 * time.Millisecond) {
+		if err := p.exec("SELECT 1"); err == nil || time.Now().After(deadline) {
+			Check(p.t, err)
+			return
+		}
+	}
+}
+
+// Crash ends the server at once. It has to replay its log at the next start.
+func (p *Postgres) Crash() {
+	if p.server != nil && p.server.Process != nil {
+		p.server.Process.Signal(syscall.SIGQUIT)
+		p.server.Wait()
+	}
+}
+
+func (p *Postgres) url(database string) string {
+	return fmt.Sprintf("postgres://test@/%s?sslmode=disable&host=%s", database, p.dir)
+}
+
+func (p *Postgres) exec(statement string) error {
+	conn, err := pgx.Connect(p.t.Context(), p.url("postgres"))
+	if err != nil {
+		return err
+	}
+	defer conn.Close(p.t.Context())
+	_, err = conn.Exec(p.t.Context(), statement)
+	return err
+}
+
+// Database creates a database, and returns its URL.
+func (p *Postgres) Database(t testing.TB) string {
+	t.Helper()
+	name := "d" + strings.ToLower(rand.Text())
+	Check(t, p.exec("CREATE DATABASE "+name))
+	return p.url(name)
+}
+
+// Lossy returns another URL for a database. Behind it, a transaction that contains the text marker
+// commits, but its client loses the connection instead of getting the answer.
+func (p *Postgres) Lossy(url, marker string) string {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	Check(p.t, err)
+	p.t.Cleanup(func() { l.Close() })
+	go func() {
+		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
+			go p.relay(client, []byte(marker))
+		}
+	}()
+	return strings.Replace(url, p.dir, fmt.Sprint("127.0.0.1&port=", l.Addr().(*net.TCPAddr).Port), 1)
+}
+
+func (p *Postgres) relay(client net.Conn, marker []byte) {
+	defer client.Close()
+	server, err := net.Dial("unix", filepath.Join(p.dir, ".s.PGSQL.5432"))
+	if err != nil {
+		return
+	}
+	var marked atomic.Bool
+	go func() {
+		defer server.Close()
+		forward(server, client, func(sent []byte) bool {
+			marked.CompareAndSwap(false, bytes.Contains(sent, marker))
+			return true
+		})
+	}()
+	forward(client, server, func(answer []byte) bool { return !marked.Load() || !bytes.Contains(answer, []byte("COMMIT")) })
+}
+
+// forward copies bytes for as long as pass returns true.
+func forward(to io.Writer, from io.Reader, pass func([]byte) bool) {
+	buffer := make([]byte, 64<<10)
+	for n, err := from.Read(buffer); err == nil && pass(buffer[:n]); n, err = from.Read(buffer) {
+		to.Write(buffer[:n])
+	}
+}

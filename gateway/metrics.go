@@ -1,0 +1,83 @@
+package gateway
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/gateway/front"
+	"github.com/spike-ha/spike-ha/internal/monitor"
+	"github.com/spike-ha/spike-ha/internal/pause"
+)
+
+// statusEvery is the greatest age of what metrics and probes say about the catalogue.
+const statusEvery = 5 * time.Second
+
+// metrics is the port for metrics and probes. A scrape reads only memory.
+type metrics struct {
+	g      *gateway
+	s3     *front.Server
+	port   *monitor.Server                // nil without --metrics-listen
+	status atomic.Pointer[objects.Status] // nil while the catalogue does not answer
+}
+
+func (g *gateway) listenForMetrics(s3 *front.Server) (m *metrics, err error) {
+	m = &metrics{g: g, s3: s3}
+	if g.MetricsListen == "" {
+		return m, nil
+	}
+	m.port, err = monitor.Listen(g.MetricsListen, monitor.Config{Live: func() error { return nil }, Ready: m.ready, Collect: m.collect, Logger: g.log})
+	if err == nil {
+		go m.port.Serve()
+	}
+	return m, err
+}
+
+func (m *metrics) address() string {
+	if m.port == nil {
+		return ""
+	}
+	return m.port.Address()
+}
+
+func (m *metrics) close() {
+	if m.port != nil {
+		m.port.Close()
+	}
+}
+
+func (m *metrics) run(ctx context.Context) {
+	defer m.status.Store(nil)
+	for more := m.port != nil; more; more = pause.For(ctx, statusEvery) {
+		if s, err := m.g.status(ctx); err == nil {
+			m.status.Store(&s)
+		} else {
+			m.status.Store(nil)
+		}
+	}
+}
+
+func (m *metrics) ready() error {
+	if m.status.Load() == nil {
+		return errors.New("no catalogue")
+	}
+	return m.g.secrets.Check()
+}
+
+func (m *metrics) collect(sink monitor.Sink) {
+	m.s3.Collect(sink)
+	sink.Flag("spike_gateway_ready", "Whether the gateway has its catalogue and its secrets.", m.ready() == nil)
+	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalogue's backup lacks.", m.g.backup.Lag().Seconds())
+	s := m.status.Load()
+	if s == nil {
+		return
+	}
+	sink.Gauge("spike_gateway_alarms", "Alarms that spikectl object store status shows.", float64(len(s.Alarms)))
+	sink.Gauge("spike_gateway_blobs_due", "Blobs that wait for a repair or a move.", float64(s.Due))
+	for _, store := range s.Stores {
+		sink.Flag("spike_gateway_store_good", "Whether the health of a store is good.", store.Health == "good", "store", store.Name)
+		sink.Gauge("spike_gateway_store_bytes", "Bytes of the copies in a store.", float64(store.Bytes), "store", store.Name)
+	}
+}
