@@ -238,10 +238,15 @@ func announce(w http.ResponseWriter) {
 // marshal encodes v without a trailing newline. It does not escape HTML, because no client
 // displays the JSON as HTML.
 func marshal(v any) ([]byte, error) {
-	if answer, ok := v.(client.SecretAnswer); ok {
+	switch answer := v.(type) {
+	case client.SecretAnswer:
 		if body, ok := encodePlain(answer); ok {
 			return body, nil
 		}
+	case client.MetadataAnswer:
+		return encodeMetadata(answer)
+	case *wireMetadata:
+		return encodeWireMetadata(answer)
 	}
 	var b bytes.Buffer
 	encoder := json.NewEncoder(&b)

@@ -304,7 +304,8 @@ func known(t time.Time) *time.Time {
 	if t.IsZero() {
 		return nil
 	}
-	return &t
+	kept := t // a copy, so that the zero time costs no allocation
+	return &kept
 }
 
 func settingsAnswer(s store.Settings) client.Settings {

@@ -6,7 +6,6 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"net/http"
-	"strconv"
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
@@ -46,14 +45,9 @@ type (
 		failed
 	}
 	wireMetadata struct {
-		Versions map[string]wireVersion `json:"versions,omitempty"`
-		Metadata wireMetadataInfo       `json:"metadata"`
+		Versions []store.VersionInfo `json:"-"` // see encodeWireMetadata
+		Metadata wireMetadataInfo    `json:"metadata"`
 		failed
-	}
-	wireVersion struct {
-		Created time.Time  `json:"createdTime"`
-		Version int        `json:"version"`
-		Deleted *time.Time `json:"deletedTime"`
 	}
 	wireMetadataInfo struct {
 		Current     int       `json:"currentVersion"`
@@ -348,14 +342,7 @@ func onlyTexts(object []byte) bool {
 }
 
 func toWireMetadata(m store.Metadata) wireMetadata {
-	answer := wireMetadata{Metadata: wireMetadataInfo{int(m.Current), int(m.Oldest), m.Created, m.Updated, m.MaxVersions}}
-	for _, v := range m.Versions {
-		if answer.Versions == nil {
-			answer.Versions = map[string]wireVersion{}
-		}
-		answer.Versions[strconv.Itoa(int(v.Version))] = wireVersion{Created: v.Created, Version: int(v.Version), Deleted: known(v.Deleted)}
-	}
-	return answer
+	return wireMetadata{Versions: m.Versions, Metadata: wireMetadataInfo{int(m.Current), int(m.Oldest), m.Created, m.Updated, m.MaxVersions}}
 }
 
 // wireNumber returns a version from a request. A negative version, which SPIKE's clients never

@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"encoding/json"
+	"slices"
 	"time"
 	"unicode"
 	"unicode/utf8"
@@ -67,6 +68,7 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 	m := Metadata{Current: secret.Version(current(r, record)), Oldest: secret.Version(record.Oldest), MaxVersions: int(record.MaxVersions),
 		CASRequired: record.CasRequired, DeleteAfter: time.Duration(record.DeleteAfter) * time.Second,
 		Created: instant(record.Created), Updated: instant(record.Updated), Index: p.view.Index()}
+	m.Versions = slices.Grow(m.Versions, len(record.Versions))
 	for _, v := range record.Versions {
 		m.Versions = append(m.Versions, VersionInfo{secret.Version(v.Version), instant(v.Created), instant(v.Deleted), instant(v.Expires), v.Destroyed})
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spike-ha/spike-ha/audit"
@@ -112,15 +113,16 @@ func readable(r Request, record *fsmpb.Secret, version secret.Version) (*fsmpb.V
 	if n == 0 {
 		n = current(r, record)
 	}
-	var live []secret.Version
-	for _, v := range record.Versions {
-		if v.Deleted != 0 {
-			continue
-		}
-		if v.Version == n {
+	for _, v := range slices.Backward(record.Versions) { // most requests ask for the newest
+		if v.Version == n && v.Deleted == 0 {
 			return v, nil
 		}
-		live = append(live, secret.Version(v.Version))
+	}
+	var live []secret.Version
+	for _, v := range record.Versions {
+		if v.Deleted == 0 {
+			live = append(live, secret.Version(v.Version))
+		}
 	}
 	switch {
 	case len(record.Versions) == 0:
