@@ -147,6 +147,7 @@ func BenchmarkSnapshot(b *testing.B) {
 
 // TestMemory checks that a process with 100,000 secrets of 256 bytes fits into 200 MiB. Their live
 // memory must stay below half of that, because the garbage collector lets the heap double.
+// The size that state_limit_bytes bounds must be close to that live memory.
 func TestMemory(t *testing.T) {
 	var before, after runtime.MemStats
 	runtime.GC()
@@ -169,6 +170,9 @@ func TestMemory(t *testing.T) {
 		m.View().SecretCount(), m.View().WindowLen(), live, float64(accounted)/(1<<20), float64(after.Sys)/(1<<20))
 	if live > 100 {
 		t.Errorf("%.1f MiB live", live)
+	}
+	if ratio := live * (1 << 20) / float64(accounted); ratio < 0.75 || ratio > 1.25 {
+		t.Errorf("the state takes %.2f times the memory that its limit counts", ratio)
 	}
 	runtime.KeepAlive(m)
 }
@@ -193,4 +197,16 @@ func BenchmarkRestoreInPlace(b *testing.B) {
 		want(b, do(b, m, commitRestore(1, from.View(), m)), fsmpb.Code_OK)
 	}
 	b.ReportMetric(float64(len(list)), "chunks/op")
+}
+
+// The garbage that a snapshot leaves does not grow with the number of secrets.
+func TestSnapshotLeavesLittleGarbage(t *testing.T) {
+	const secrets = 1000
+	m := founded(t, nil)
+	for n := range secrets {
+		want(t, do(t, m, put(fmt.Sprint(n), 0, 1, "one")), fsmpb.Code_OK)
+	}
+	if n := testing.AllocsPerRun(1, func() { _ = m.View().WriteSnapshot(io.Discard) }); n > secrets/4 {
+		t.Errorf("%.0f allocations for %d secrets", n, secrets)
+	}
 }

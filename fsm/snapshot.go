@@ -80,10 +80,11 @@ func (v *View) header() *fsmpb.SnapshotHeader {
 
 // snapshotWriter keeps its first error and writes nothing after it.
 type snapshotWriter struct {
-	out *bufio.Writer
-	sha hash.Hash
-	buf []byte
-	err error
+	out    *bufio.Writer
+	sha    hash.Hash
+	buf    []byte // current record
+	length []byte // length of buf, as a varint
+	err    error
 }
 
 func (w *snapshotWriter) write(b []byte) {
@@ -95,11 +96,17 @@ func (w *snapshotWriter) write(b []byte) {
 
 // records writes and counts policies and secrets. Each secret is followed by its versions.
 func (w *snapshotWriter) records(secrets tree[*secretRecord], policies tree[*policyRecord], t *fsmpb.SnapshotTrailer) {
+	// All secrets use the same messages. Garbage would make the collector scan the whole state.
+	head, version := new(fsmpb.Secret), new(fsmpb.SnapshotRecord_Version)
+	headRecord := &fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Secret{Secret: head}}
+	versionRecord := &fsmpb.SnapshotRecord{Record: version}
 	secrets.scan(func(r *secretRecord) bool {
-		w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Secret{Secret: headOf(&r.pb)}})
+		copyHead(head, &r.pb)
+		w.record(headRecord)
 		t.Secrets++
-		for _, version := range r.pb.Versions {
-			w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Version{Version: version}})
+		for _, v := range r.pb.Versions {
+			version.Version = v
+			w.record(versionRecord)
 			t.Versions++
 		}
 		return w.err == nil
@@ -116,8 +123,9 @@ func (w *snapshotWriter) record(r *fsmpb.SnapshotRecord) {
 		return
 	}
 	opts := proto.MarshalOptions{Deterministic: true}
-	w.buf = protowire.AppendVarint(w.buf[:0], uint64(opts.Size(r)))
-	if w.buf, w.err = opts.MarshalAppend(w.buf, r); w.err == nil {
+	if w.buf, w.err = opts.MarshalAppend(w.buf[:0], r); w.err == nil {
+		w.length = protowire.AppendVarint(w.length[:0], uint64(len(w.buf)))
+		w.write(w.length)
 		w.write(w.buf)
 	}
 }
