@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
@@ -43,12 +42,11 @@ type liveRestore struct {
 	request  []byte   // hash of the plan's code; nil while planning
 	id       [16]byte // id of this attempt
 
-	commits   bool          // a commit may have been sent
-	begun     uint64        // index at which the staging area was opened
-	overtaken atomic.Bool   // a chunk arrived before its predecessor
-	sent      atomic.Uint64 // log index of about the newest staged chunk
-	paced     int           // bytes sent since marked was set
-	marked    uint64        // value of sent at that time
+	commits bool   // a commit may have been sent
+	begun   uint64 // index at which the staging area was opened
+	sent    uint64 // log index of the newest staged chunk
+	paced   int    // bytes sent since marked was set
+	marked  uint64 // value of sent at that time
 }
 
 // Restore plans a restore. With the code of a plan, it carries that plan out.

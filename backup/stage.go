@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
@@ -23,8 +24,6 @@ import (
 const (
 	// stageBytes is the size of a chunk. With its frame it still fits into one entry.
 	stageBytes = 250 << 10
-	// stageFlight is the number of chunks in flight.
-	stageFlight = 8
 	// commitTries bounds the attempts to commit. An attempt fails if the keyring has changed.
 	commitTries = 5
 	// stagePatience is the time for which the log may accept nothing.
@@ -50,6 +49,9 @@ func (r *liveRestore) carryOut(ctx context.Context) (err error) {
 	r.begun = opened.Index
 	failpoint.Hit(failpoint.NodeRestoreBegin)
 	if err := r.stage(ctx, view, begin); err != nil {
+		if secret.CodeOf(err) == secret.CodeInternal {
+			return errGivenUp(err)
+		}
 		return err
 	}
 	if ctx.Err() != nil {
@@ -111,69 +113,25 @@ func (r *liveRestore) committed(ctx context.Context) (bool, error) {
 	return true, nil
 }
 
-// stage sends the records in several concurrent chunks. The first failure stops it.
+// stage sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
+// state machine refuses such a chunk only after all peers have stored it.
 func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
 	step := client.RestoreLine{Step: "staging", Total: begin.Secrets + begin.Policies}
 	r.progress(step)
-	places := make(chan struct{}, stageFlight)
-	before := make(chan struct{})
-	close(before)
 	for c := range view.RestoreChunks(r.id, stageBytes) {
-		if err := r.pace(ctx); err != nil {
-			cancel(err)
+		if err := cmp.Or(r.pace(ctx), context.Cause(ctx)); err != nil {
+			return err
 		}
-		if r.overtaken.Swap(false) {
-			// The state machine refuses a chunk whose predecessor is missing, and send repeats it.
-			// Wait for the chunks in flight, or every later chunk would be sent twice.
-			select {
-			case <-before:
-			case <-ctx.Done():
-			}
+		result, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: c}})
+		if err != nil {
+			return err
 		}
-		if ctx.Err() != nil {
-			break
-		}
-		places <- struct{}{}
-		prior, done := before, make(chan struct{})
-		before = done
-		go func() {
-			err := r.send(ctx, c, prior)
-			if err != nil {
-				cancel(err)
-			}
-			select { // in order, so that only one goroutine at a time reports progress
-			case <-prior:
-			case <-ctx.Done():
-			}
-			if ctx.Err() == nil {
-				step.Done += uint64(len(c.Secrets) + len(c.Policies))
-				r.progress(step)
-				close(done)
-			}
-			<-places
-		}()
+		r.sent = result.Index
+		failpoint.Hit(failpoint.NodeRestoreChunk)
+		step.Done += uint64(len(c.Secrets) + len(c.Policies))
+		r.progress(step)
 	}
-	select {
-	case <-before:
-	case <-ctx.Done():
-	}
-	for range cap(places) { // wait until all goroutines have ended
-		places <- struct{}{}
-	}
-	if ctx.Err() == nil {
-		if err := r.archived(ctx, r.begun); err != nil {
-			cancel(err)
-		}
-	}
-	if cause := context.Cause(ctx); cause != nil {
-		if secret.CodeOf(cause) == secret.CodeInternal {
-			return errGivenUp(cause)
-		}
-		return cause
-	}
-	return nil
+	return r.archived(ctx, r.begun)
 }
 
 // pace waits until the archive has most of the log entries that the restore wrote. If the log were
@@ -184,7 +142,7 @@ func (r *liveRestore) pace(ctx context.Context) error {
 		return nil
 	}
 	mark := r.marked
-	r.paced, r.marked = 0, r.sent.Load()
+	r.paced, r.marked = 0, r.sent
 	return r.archived(ctx, mark)
 }
 
@@ -208,29 +166,6 @@ func (r *liveRestore) archived(ctx context.Context, index uint64) error {
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		case <-time.After(20 * time.Millisecond):
-		}
-	}
-}
-
-// send sends one chunk. If the chunk overtakes its predecessor, send repeats it after that one.
-func (r *liveRestore) send(ctx context.Context, c *fsmpb.RestoreChunk, prior <-chan struct{}) error {
-	for again := false; ; again = true {
-		result, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: c}})
-		if err == nil || again || result.GetCode() != fsmpb.Code_CONFLICT {
-			if err == nil {
-				if result.Index > r.sent.Load() {
-					// Concurrent chunks may store either of their indexes, which is precise enough.
-					r.sent.Store(result.Index)
-				}
-				failpoint.Hit(failpoint.NodeRestoreChunk)
-			}
-			return err
-		}
-		r.overtaken.Store(true)
-		select {
-		case <-prior:
-		case <-ctx.Done():
-			return context.Cause(ctx)
 		}
 	}
 }
