@@ -139,7 +139,7 @@ func (b *Backup) restoreInMemory(ctx context.Context) (report Report, err error)
 	// The copies are locked together with this peer's keys.
 	ctx, cancel := b.while(ctx, func() bool { return !keys.Sealed() })
 	defer cancel()
-	a := &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{})}
+	a := &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{Beside: b.replica.View()})}
 	if err = a.replay(ctx, Reading{Archive: archive, Cluster: id}, plan); keys.Sealed() {
 		err = errSealedMeanwhile
 	}

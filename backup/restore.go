@@ -138,7 +138,7 @@ func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequ
 	if err != nil {
 		return replica.KeyringError(err)
 	}
-	r.opened = &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{})}
+	r.opened = &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{Beside: r.live})}
 	id := r.state.Cluster.ID
 	list, err := r.b.objects(ctx, r.archive)
 	if err != nil {

@@ -49,6 +49,7 @@ type applier struct {
 	*state
 	hash    *hasher
 	changes *changes
+	beside  known  // see Options.Beside
 	time    int64  // time of the current command
 	plans   []plan // plans of the current transaction; the memory is reused
 }

@@ -20,13 +20,14 @@ type loader struct {
 	revision       uint64 // upper bound of all revisions
 	policyRevision uint64 // upper bound of the revisions of policies
 
-	hash *hasher
-	open *secretRecord // secret whose versions are being loaded
-	pb   *fsmpb.Secret // message that began the open secret
+	known known
+	hash  *hasher
+	open  *secretRecord // secret whose versions are being loaded
+	pb    *fsmpb.Secret // message that began the open secret
 }
 
-func newLoader(h *hasher) loader {
-	return loader{secrets: newTree[*secretRecord](), policies: newTree[*policyRecord](), hash: h}
+func newLoader(h *hasher, k known) loader {
+	return loader{secrets: newTree[*secretRecord](), policies: newTree[*policyRecord](), known: k, hash: h}
 }
 
 // copy returns a loader that continues from the current state of l. l stays as it is.
@@ -124,7 +125,7 @@ func (l *loader) closeSecret(partial bool) string {
 	n.head = l.hash.secret(&n.pb)
 	l.data = l.data.plus(n.head)
 	l.size += n.size
-	l.secrets.set(n)
+	l.secrets.set(l.known.share(n))
 	return ""
 }
 

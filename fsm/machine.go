@@ -53,6 +53,9 @@ type Options struct {
 	// Level, if set, replaces the newest format level that the machine knows. With it a test can
 	// act as a newer build.
 	Level uint32
+	// Beside, if set, is a similar state in this process. The machine shares equal secrets with it,
+	// to save memory.
+	Beside *View
 }
 
 // Machine is the state machine. Apply and Restore belong to one goroutine;
@@ -64,7 +67,8 @@ type Machine struct {
 	mu        sync.Mutex
 	observers []*observer // the slice is replaced, never changed in place
 
-	knows uint32 // newest format level that the machine knows
+	knows  uint32 // newest format level that the machine knows
+	beside known  // secrets of Options.Beside
 
 	// The goroutine of Apply and Restore owns the rest.
 	st      *state
@@ -75,6 +79,9 @@ type Machine struct {
 // New returns an empty machine. The caller then applies a Found command or restores a snapshot.
 func New(o Options) *Machine {
 	m := &Machine{knows: max(o.Level, Level), st: newState(), hash: newHasher(), changes: newChanges()}
+	if o.Beside != nil {
+		m.beside = known{o.Beside.secrets}
+	}
 	m.view.Store(m.st.publish(&m.hash))
 	return m
 }
@@ -173,7 +180,7 @@ func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte
 	}
 	m.st.index, m.st.term = index, term
 	m.changes.begin(len(commands))
-	a := applier{state: m.st, hash: &m.hash, changes: &m.changes}
+	a := applier{state: m.st, hash: &m.hash, changes: &m.changes, beside: m.beside}
 	results = make([][]byte, len(commands))
 	for i, c := range commands {
 		results[i] = encodeResult(a.command(c, shapes[i]))

@@ -3,6 +3,7 @@ package fsm
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -28,7 +29,8 @@ func corrupt(why string) error { return fmt.Errorf("%w: %s", ErrCorruptSnapshot,
 // because Raft decides which snapshot is installed. Only the goroutine of Apply may call Restore.
 func (m *Machine) Restore(r io.Reader) error {
 	s := newState()
-	in := &restorer{in: newSnapshotReader(r), state: s, hash: &m.hash, loader: newLoader(&m.hash), knows: m.knows}
+	beside := cmp.Or(m.beside, known{m.st.secrets})
+	in := &restorer{in: newSnapshotReader(r), state: s, hash: &m.hash, loader: newLoader(&m.hash, beside), knows: m.knows}
 	if err := in.run(); err != nil {
 		return fmt.Errorf("restore state snapshot: %w", err)
 	}
@@ -63,8 +65,9 @@ func (r *restorer) run() error {
 	if err := r.header(first.GetHeader()); err != nil {
 		return err
 	}
+	var stream []byte // hash of the bytes before the next record
 	for {
-		stream := r.in.sha.Sum(nil)
+		stream = r.in.sha.Sum(stream[:0])
 		rec, err := r.in.record()
 		if err != nil {
 			return err
@@ -277,7 +280,7 @@ func (r *restorer) stagingArea(s *fsmpb.StagingArea) string {
 		return "bad staging area"
 	}
 	r.area, r.part = s, 0
-	r.loader = newStaging(s.Begun, r.hash).loader
+	r.loader = newStaging(s.Begun, r.hash, known{r.secrets}).loader
 	return ""
 }
 

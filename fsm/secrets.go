@@ -83,6 +83,7 @@ func (a *applier) enact(p *plan) {
 	if n := p.n; n != nil {
 		n.pb.Revision = revision
 		n.head = a.hash.secret(&n.pb)
+		n = a.beside.share(n)
 		a.sums.data = a.sums.data.plus(n.head)
 		a.size += n.size
 		a.secrets.set(n)

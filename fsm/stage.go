@@ -29,8 +29,8 @@ type staging struct {
 	loader
 }
 
-func newStaging(b *fsmpb.BeginRestore, h *hasher) *staging {
-	s := &staging{begun: b, next: 1, loader: newLoader(h)}
+func newStaging(b *fsmpb.BeginRestore, h *hasher, k known) *staging {
+	s := &staging{begun: b, next: 1, loader: newLoader(h, k)}
 	s.revision, s.policyRevision = b.Revision, b.Revision
 	return s
 }
@@ -58,7 +58,7 @@ func (a *applier) isStaged(id []byte) bool {
 
 func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 	if !a.isStaged(b.Id) {
-		a.staging = newStaging(b, a.hash)
+		a.staging = newStaging(b, a.hash, known{a.secrets})
 		a.dirty.staging = true
 	}
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
