@@ -61,3 +61,9 @@ func FeedOf(n, path int) (kept, bytes int, whole bool) {
 	}
 	return len(f.events), f.bytes, uint64(len(f.after(f.floor))) == uint64(n)-f.floor
 }
+
+// Indexes returns the content of the indexes of names and expiries, for comparisons.
+func Indexes(s *Store) []any {
+	p := s.public.Load()
+	return []any{p.paths.Items(), p.expiries.Items(), p.damaged}
+}

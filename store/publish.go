@@ -1,6 +1,7 @@
 package store
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/json"
@@ -145,13 +146,12 @@ func (o *observer) snapshot() *published {
 	return &p
 }
 
+// reset derives the next publication from a state that may differ in everything.
 func (o *observer) reset(view *fsm.View) {
-	o.damaged = map[fsm.Token]struct{}{}
-	o.next = published{view: view, paths: btree.NewBTreeGOptions(byPath, btree.Options{NoLocks: true}), expiries: newExpiries(), feed: feed{floor: view.Index()}}
-	for record := range view.Secrets() {
-		o.name(record)
-		o.expire(nil, record)
+	if !o.adjustIndexes(view) {
+		o.buildIndexes(view)
 	}
+	o.next.view, o.next.feed = view, feed{floor: view.Index()}
 	o.next.quotas = o.quotas(view)
 	var compiled []*policy.Compiled
 	for record := range view.Policies() {
@@ -162,6 +162,50 @@ func (o *observer) reset(view *fsm.View) {
 		}
 	}
 	o.next.policies = policy.NewSet(compiled...)
+}
+
+// buildIndexes makes new indexes of names and expiries. It decrypts every name.
+func (o *observer) buildIndexes(view *fsm.View) {
+	o.damaged = map[fsm.Token]struct{}{}
+	o.next.paths, o.next.expiries = btree.NewBTreeGOptions(byPath, btree.Options{NoLocks: true}), newExpiries()
+	for record := range view.Secrets() {
+		o.name(record)
+		o.expire(nil, record)
+	}
+}
+
+// adjustIndexes changes the indexes of the previous view into those of view. It decrypts only the
+// names that differ, because requests wait meanwhile. If it returns false, the indexes are unusable.
+func (o *observer) adjustIndexes(view *fsm.View) bool {
+	previous := o.next.view
+	if previous == nil || len(o.damaged) > 0 {
+		return false
+	}
+	for old := range previous.Secrets() {
+		now, _ := view.Secret(fsm.Token(old.Token))
+		if now == old {
+			continue
+		}
+		o.expire(old, nil)
+		if !bytes.Equal(old.Name, now.GetName()) {
+			path, ok := o.store.nameOf(old)
+			if !ok {
+				return false
+			}
+			o.next.paths.Delete(named{path: path})
+		}
+	}
+	for now := range view.Secrets() {
+		old, _ := previous.Secret(fsm.Token(now.Token))
+		if now == old {
+			continue
+		}
+		o.expire(nil, now)
+		if !bytes.Equal(old.GetName(), now.Name) {
+			o.name(now)
+		}
+	}
+	return true
 }
 
 func (o *observer) follow(d fsm.Delta) {
