@@ -391,7 +391,7 @@ const maxSnapshotBackoff = 10 * time.Minute
 // schedule makes a snapshot that is due. After each failure the pause before the next attempt
 // grows.
 func (s *Shipper) schedule(ctx context.Context) {
-	_, err := s.snapshot(ctx)
+	_, err := s.Save(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.snapping = false
@@ -414,16 +414,23 @@ func (s *Shipper) Interval() time.Duration {
 	return s.cfg.SnapshotEvery
 }
 
-// snapshot stores the current state in the archive.
+// snapshot stores the current state in the archive at full speed, because shipping waits for it.
 func (s *Shipper) snapshot(ctx context.Context) (uint64, error) {
-	item, err := s.Save(ctx)
+	h, write := s.cfg.Source.State()
+	item, err := s.put(ctx, h, write)
 	return item.Last, err
 }
 
-// Save stores the current state in the archive now, even if Run is not active. Errors: those of
-// PutSnapshot, except ErrExists, which means that the archive already has this state.
+// Save stores the current state in the archive now, even if Run is not active. It writes a large
+// state at half speed. Errors: those of PutSnapshot, except ErrExists, which means that the archive
+// already has this state.
 func (s *Shipper) Save(ctx context.Context) (Item, error) {
 	h, write := s.cfg.Source.State()
+	return s.put(ctx, h, paced(write))
+}
+
+// put stores a state in the archive, and notes it in the status.
+func (s *Shipper) put(ctx context.Context, h Header, write func(io.Writer) error) (Item, error) {
 	if h.Level == 0 {
 		return Item{}, fmt.Errorf("snapshot: there is no state to archive yet")
 	}

@@ -167,7 +167,8 @@ func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Obje
 // an error the written data is not a valid archive. Errors: those of Save, begin and the writer.
 func Export(ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error)) (Item, error) {
 	cfg.Archive = New(&tarring{begin: begin, now: cfg.Now}, "", spool)
-	return NewShipper(cfg).Save(ctx)
+	h, write := cfg.Source.State()
+	return NewShipper(cfg).put(ctx, h, write)
 }
 
 // tarring is a Bucket that turns created keyrings and the first created snapshot into a tar file.
