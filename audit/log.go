@@ -50,6 +50,7 @@ type Log struct {
 	lock     *os.File      // the directory, locked for this process
 	lost     chan struct{} // closed when an fsync has failed
 	failures atomic.Uint64 // number of failed calls of Append
+	syncs    atomic.Uint64 // see Syncs
 
 	writing, syncing coalescer
 	file             *os.File // owned by the write in progress, which holds writing.run
@@ -224,6 +225,9 @@ func (l *Log) Append(r Record, durable bool) error {
 // Failures returns the number of failed calls of Append.
 func (l *Log) Failures() uint64 { return l.failures.Load() }
 
+// Syncs returns the number of fsyncs that callers have waited for. Concurrent callers share one.
+func (l *Log) Syncs() uint64 { return l.syncs.Load() }
+
 func (l *Log) append(r Record, durable bool) error {
 	l.mu.Lock()
 	if err := l.failed; err != nil {
@@ -353,6 +357,7 @@ func (l *Log) writeChunk(c *chunk) error {
 // sync calls fsync for the written records. It holds writing.run only while it reads l.file, so
 // that records that need no fsync do not wait for the disk.
 func (l *Log) sync() error {
+	l.syncs.Add(1)
 	l.writing.run.Lock()
 	file := l.file
 	l.writing.run.Unlock()
