@@ -9,6 +9,7 @@
 package policy
 
 import (
+	"maps"
 	"sort"
 	"sync"
 
@@ -94,10 +95,7 @@ func NewSet(policies ...*Compiled) *Set {
 // With returns a copy of s without the policies named in drop, and with those in put. A policy
 // in put replaces the policy of the same name.
 func (s *Set) With(put []*Compiled, drop []string) *Set {
-	next := &Set{byName: make(map[string]*Compiled, len(s.byName)+len(put))}
-	for name, p := range s.byName {
-		next.byName[name] = p
-	}
+	next := &Set{byName: maps.Clone(s.byName)}
 	for _, name := range drop {
 		delete(next.byName, name)
 	}
@@ -134,7 +132,7 @@ type Decision struct {
 
 // Decide decides whether caller has every right in wanted on path.
 func (s *Set) Decide(caller secret.Caller, wanted secret.Permission, path secret.Path) Decision {
-	if roleGrants(caller.Role, path) {
+	if RoleGrants(caller.Role, path) {
 		return Decision{true, "role " + string(caller.Role)}
 	}
 	if !takesPolicies(caller.Role) {
@@ -164,7 +162,8 @@ func takesPolicies(role secret.Role) bool {
 	return false
 }
 
-func roleGrants(role secret.Role, path secret.Path) bool {
+// RoleGrants reports whether a role has all rights on path, whatever the policies are.
+func RoleGrants(role secret.Role, path secret.Path) bool {
 	switch role {
 	case secret.RoleSuperuser:
 		return true

@@ -12,6 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/audit/outcomes"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/policy"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -101,7 +102,7 @@ func (w *writing) begin(ctx context.Context) (*fsmpb.Result, error) {
 	names := make([]string, len(w.c.acts))
 	for i, a := range w.c.acts {
 		names[i] = a.object
-		// All policies have one revision, which each decision names. Two changes at once would refuse
+		// All policies have one revision, which most decisions name. Two changes at once would refuse
 		// each other again and again.
 		if a.on == secret.SystemPolicies {
 			names[i] = string(secret.SystemPolicies)
@@ -293,6 +294,11 @@ func (w *writing) decide(ctx context.Context) (*fsmpb.Command, error) {
 		command.WriteId = w.id
 		command.Basis = &fsmpb.Basis{PolicyRevision: proto.Uint64(w.p.view.PolicyRevision()),
 			SealGeneration: proto.Uint64(w.p.view.Seal().Generation), DataEpoch: epoch, QuotaRevision: proto.Uint64(w.p.view.QuotaRevision())}
+		if command.GetPutPolicy() != nil && policy.RoleGrants(w.r.Caller.Role, secret.SystemPolicies) {
+			// No other policy had a part in this decision. With their revision, writers at the leader
+			// would make those at other peers decide again until their time is up.
+			command.Basis.PolicyRevision = nil
+		}
 		return command, nil
 	}
 }

@@ -21,6 +21,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Chan
 			request, err := json.Marshal(p)
 			return [][]byte{[]byte(p.Name), request}, err
 		},
+		again: true, // the creation time comes from the view
 		validate: func() error {
 			var err error
 			if steps, err = policy.Check(p); err != nil {

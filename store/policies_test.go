@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -31,4 +32,45 @@ func TestPoliciesTakeTurns(t *testing.T) {
 	if n := w.log.index - before; n != writers*each {
 		t.Errorf("%d changes took %d proposals", writers*each, n)
 	}
+}
+
+// Another peer changes a policy while a put of a policy is in flight. The put is decided again only
+// if that change can matter to it.
+func TestPolicyPutBesideAnotherPeer(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	other := w.other()
+	reader := func(name string) secret.Policy {
+		return secret.Policy{Name: name, Permissions: secret.Read,
+			SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "web/"}}
+	}
+	var first secret.Policy
+	meanwhile := func(name string) {
+		w.log.before = func(*fsmpb.Command) {
+			if _, err := other.PutPolicy(ctx, su, reader(name)); err != nil {
+				t.Error(err)
+			}
+			first, _ = other.GetPolicy(ctx, su, name)
+		}
+	}
+
+	before := w.log.index
+	meanwhile("another")
+	if _, err := w.PutPolicy(ctx, su, reader("mine")); err != nil || w.log.index != before+2 {
+		t.Errorf("two different policies took %d proposals: %v", w.log.index-before, err)
+	}
+
+	meanwhile("same")
+	w.allow("same", "later/", secret.Read)
+	if p, err := w.GetPolicy(ctx, su, "same"); err != nil || p.Path.Text != "later/" || !p.CreatedAt.Equal(first.CreatedAt) {
+		t.Errorf("%+v replaced %+v: %v", p, first, err)
+	}
+
+	w.allow("delegate", string(secret.SystemPolicies), secret.Write)
+	if _, err := w.PutPolicy(ctx, web, reader("in-time")); err != nil {
+		t.Fatal(err)
+	}
+	meanwhile("delegate") // takes the right away
+	_, err := w.PutPolicy(ctx, web, reader("too-late"))
+	wantCode(t, err, secret.CodeDenied)
 }
