@@ -123,8 +123,8 @@ bench: build ## measure a cluster of the real programs, against a floor in the s
 costs: build ## fail if a request takes more allocations, system calls or processor time than it may; half a minute
 	$(BENCH) -check
 
-bench-full: build ## the same with failovers, restores and half a million secrets; SECRETS=n
-	$(BENCH) -full -secrets $(or $(SECRETS),500000)
+bench-full: build ## the same with failovers, restores and a million secrets; SECRETS=n, STEADY=10m of full load
+	$(BENCH) -full -secrets $(or $(SECRETS),1000000) -steady $(or $(STEADY),1m)
 
 bench-gateway: ## the S3 gateway against one store, its memory, and catalogues of ten million objects; 10 minutes
 	$(GO) -C gateway test -p 1 -run '^$$' -bench . -benchtime 1x -timeout 60m . ./catalogue

@@ -18,12 +18,14 @@ type options struct {
 	binaries         string
 	full             bool
 	secrets, clients int
-	round            time.Duration
+	round, steady    time.Duration
 }
 
 const (
 	rounds = 5
 	names  = 1000 // secrets that the requests name in turn
+	// writesAim is 1.5 times the 2,900 writes per second that two cores made before any tuning.
+	writesAim = 4350
 	// startLimit bounds the start of a cluster.
 	startLimit = 2 * time.Minute
 )
@@ -238,7 +240,7 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 	r.atLeast("reads at the leader, of the floor", compare(reads, echoes, rate), "", 0.6)
 	r.atLeast("reads at a follower, of the floor", compare(others, echoes, rate), "", 0.45)
 	r.add("reads at the leader, all clients", middle(reads, rate), "requests/s")
-	r.add("writes at the leader, all clients", middle(writes, rate), "requests/s")
+	r.atLeast("writes at the leader, all clients", middle(writes, rate), "requests/s", writesAim)
 	r.atMost("one client: a read at the leader, in round trips of the echo", compare(read1, echo1, p50), "", 3)
 	r.atMost("one client: a read at a follower, in round trips of the echo", compare(other1, echo1, p50), "", 3)
 	r.atMost("one client: a write", middle(write1, p50), "ms", 1.6)
@@ -249,14 +251,76 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 		return err
 	}
 	r.atMost("an idle leader", 100*(leader1()-used).Seconds()/idle.Seconds(), "% of a core", 1)
-	if err := b.costs(ctx, r, leader, follower); err != nil || !o.full {
+	if err := b.costs(ctx, r, leader, follower); err != nil {
 		return err
+	}
+	if err := b.fsyncs(ctx, r, leader); err != nil {
+		return fmt.Errorf("counting fsyncs: %w", err)
+	}
+	if err := b.versions(ctx, r, o, leader); err != nil {
+		return fmt.Errorf("many versions: %w", err)
+	}
+	if !o.full {
+		return nil
 	}
 	if err := failover(ctx, r, b); err != nil {
 		return fmt.Errorf("failover: %w", err)
 	}
+	if err := b.elections(ctx, r, o); err != nil {
+		return fmt.Errorf("full load: %w", err)
+	}
+	if err := b.policies(ctx, r, o); err != nil {
+		return fmt.Errorf("many policies: %w", err)
+	}
 	b.close()
 	return o.measureLarge(ctx, r)
+}
+
+// peersFor returns all peers as servers for the identity with this path. The leader is the first.
+func (b *bed) peersFor(ctx context.Context, path string) (all []*server, err error) {
+	source, err := b.Source(ctx, path)
+	if err != nil {
+		return nil, err
+	}
+	leader, err := b.leader(ctx)
+	for i := range b.Peers() {
+		address := strings.TrimPrefix(b.APIs((leader + i) % b.Peers())[0], "https://")
+		all = append(all, &server{address: address, config: source.Client(anybody)})
+	}
+	return all, err
+}
+
+// elections counts the elections while all clients read and write at all peers.
+func (b *bed) elections(ctx context.Context, r *results, o *options) error {
+	peers, err := b.peersFor(ctx, harness.Superuser)
+	if err != nil {
+		return err
+	}
+	before, err := b.operator.Status(ctx)
+	if err != nil {
+		return err
+	}
+	reads, writes := get(peers[0]), put(peers[0])
+	end := time.Now().Add(o.steady)
+	failed, err := spread(ctx, peers, o.clients, func(n int) []byte {
+		switch {
+		case time.Now().After(end):
+			return nil
+		case n%2 == 0:
+			return reads(n / 2)
+		}
+		return writes(n / 2)
+	})
+	if err != nil {
+		return err
+	}
+	after, err := b.operator.Status(ctx)
+	if err != nil {
+		return err
+	}
+	r.atMost(fmt.Sprintf("elections in %.0f s of full load", o.steady.Seconds()), float64(after.Term)-float64(before.Term), "", 0)
+	r.atMost("… requests that failed", float64(failed), "", 0)
+	return nil
 }
 
 func pause(ctx context.Context, d time.Duration) error {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"os"
 	"strconv"
@@ -16,6 +17,8 @@ import (
 type counted struct {
 	allocations float64 // on its heap
 	calls       float64 // of the system, that read or write
+	auditSyncs  float64
+	proposals   float64 // that were applied
 }
 
 func (b *bed) counted(ctx context.Context, peer int) (c counted, err error) {
@@ -29,8 +32,13 @@ func (b *bed) counted(ctx context.Context, peer int) (c counted, err error) {
 	}
 	defer answer.Body.Close()
 	for lines := bufio.NewScanner(answer.Body); lines.Scan(); {
-		if value, ok := strings.CutPrefix(lines.Text(), "go_memstats_mallocs_total "); ok {
+		switch name, value, _ := strings.Cut(lines.Text(), " "); name {
+		case "go_memstats_mallocs_total":
 			c.allocations, _ = strconv.ParseFloat(value, 64)
+		case "spike_audit_syncs_total":
+			c.auditSyncs, _ = strconv.ParseFloat(value, 64)
+		case `spike_raft_proposals_total{outcome="applied"}`:
+			c.proposals, _ = strconv.ParseFloat(value, 64)
 		}
 	}
 	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/io", b.pid(peer)))
@@ -86,6 +94,35 @@ func (b *bed) costs(ctx context.Context, r *results, leader, follower *server) e
 		r.atMost("allocations for "+x.what, (after.allocations-before.allocations)/requests, "", x.allocations)
 		r.atMost("… calls of the system that read or write", (after.calls-before.calls)/requests, "", x.calls)
 	}
+	return nil
+}
+
+// fsyncs counts how often a write of one client waits for the leader's disk. Each of its proposals
+// is one commit of the log.
+func (b *bed) fsyncs(ctx context.Context, r *results, leader *server) error {
+	const (
+		writes    = 500
+		perCommit = 2 // bbolt syncs the new pages, and then the page that points to them
+	)
+	peer, err := b.leader(ctx)
+	if err != nil {
+		return err
+	}
+	before, err := b.counted(ctx, peer)
+	if err != nil {
+		return err
+	}
+	if _, err := spread(ctx, []*server{leader}, 1, upTo(writes, put(leader))); err != nil {
+		return err
+	}
+	after, err := b.counted(ctx, peer)
+	if err != nil {
+		return err
+	}
+	each := func(count float64) float64 { return math.Round(10*count/writes) / 10 } // without the rare anchors
+	audit, log := each(after.auditSyncs-before.auditSyncs), each(after.proposals-before.proposals)
+	r.atMost("one client: durable steps that a write waits for, in the audit log and the Raft log", audit+log, "", 2)
+	r.add("… as fsyncs of the leader, with two for a commit of the Raft log", audit+perCommit*log, "")
 	return nil
 }
 

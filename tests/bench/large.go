@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,8 +18,12 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// restored is the number of secrets of which a restore is measured.
-const restored = 100_000
+const (
+	// restored is the number of secrets for which a restore has aims.
+	restored = 100_000
+	// peerMemory is the memory in MiB with which a peer must carry a million secrets.
+	peerMemory = 4096
+)
 
 // measureLarge measures a cluster with many secrets.
 func (o *options) measureLarge(ctx context.Context, r *results) error {
@@ -31,36 +37,69 @@ func (o *options) measureLarge(ctx context.Context, r *results) error {
 		return err
 	}
 	defer b.close()
-	if err := b.fill(ctx, "first", restored); err != nil {
+	first := max(names, min(restored, o.secrets/2))
+	if err := b.fill(ctx, "first", first); err != nil {
 		return err
 	}
-	if err := b.restore(ctx, r); err != nil {
+	if err := b.restores(ctx, r, first); err != nil {
 		return fmt.Errorf("restoring: %w", err)
 	}
+	of := func(text string) string { return fmt.Sprintf("%d secrets: %s", o.secrets, text) }
+	for _, step := range []struct {
+		name string
+		run  func() error
+	}{
+		{"the load", func() error { return b.load(ctx, r, o.secrets-first, of) }},
+		{"the snapshots", func() error { return b.readsWhileSaving(ctx, r, o, of) }},
+		{"the restart", func() error { return b.restart(ctx, r, of) }},
+		{"the restore", func() error {
+			took, _, err := b.restore(ctx, 1)
+			if err == nil {
+				r.add(of("restore of the running cluster, 1 changed"), took.Seconds(), "s")
+			}
+			return err
+		}},
+	} {
+		fmt.Fprintln(os.Stderr, of(step.name))
+		stop := b.watchMemory()
+		err := step.run()
+		used := stop()
+		if err != nil {
+			return fmt.Errorf("%s: %w", of(step.name), err)
+		}
+		what := of("greatest memory of a peer during " + step.name)
+		r.atMost(what, slices.Max(used), "MiB", peerMemory)
+		r.Series = append(r.Series, series{Name: what, Unit: "MiB", Values: used})
+	}
+	return nil
+}
+
+// load adds secrets at full speed.
+func (b *bed) load(ctx context.Context, r *results, secrets int, of func(string) string) error {
 	began := time.Now()
-	if err := b.fill(ctx, "more", o.secrets-restored); err != nil {
+	if err := b.fill(ctx, "more", secrets); err != nil {
 		return err
 	}
-	of := func(text string) string { return fmt.Sprintf("%d secrets: %s", o.secrets, text) }
-	r.add(of("loaded, in transactions of 64"), float64(o.secrets-restored)/time.Since(began).Seconds(), "secrets/s")
+	r.add(of("loaded, in transactions of 64"), float64(secrets)/time.Since(began).Seconds(), "secrets/s")
 	status, err := b.operator.Status(ctx)
 	if err != nil {
 		return err
 	}
 	r.add(of("size of the state, as the limit counts it"), float64(status.StateBytes)/(1<<20), "MiB")
+	return nil
+}
+
+// restart kills a follower and starts it again.
+func (b *bed) restart(ctx context.Context, r *results, of func(string) string) error {
 	leader, err := b.leader(ctx)
 	if err != nil {
-		return err
-	}
-	r.add(of("memory of the leader after loading"), memory(b.pid(leader), "VmRSS"), "MiB")
-	if err := b.readsWhileSaving(ctx, r, o, of); err != nil {
 		return err
 	}
 	follower := (leader + 1) % b.Peers()
 	if err := b.Peer(follower).Kill(); err != nil {
 		return err
 	}
-	began = time.Now()
+	began := time.Now()
 	if err := b.Peer(follower).Start(); err != nil {
 		return err
 	}
@@ -73,7 +112,7 @@ func (o *options) measureLarge(ctx context.Context, r *results) error {
 		return err
 	}
 	r.add(of("a killed follower, from its start to its first answer"), time.Since(began).Seconds(), "s")
-	r.add(of("its memory then"), memory(b.pid(follower), "VmRSS"), "MiB")
+	r.add(of("its greatest memory until then"), memory(b.pid(follower), "VmHWM"), "MiB")
 	return nil
 }
 
@@ -99,47 +138,74 @@ func (b *bed) fill(ctx context.Context, prefix string, secrets int) error {
 	return errors.Join(errs...)
 }
 
-// restore changes all secrets back to what the archive has of them.
-func (b *bed) restore(ctx context.Context, r *results) error {
+// restores measures the best and the worst case of a restore: one secret has changed, or all have.
+func (b *bed) restores(ctx context.Context, r *results, secrets int) error {
+	for _, changed := range []int{1, secrets} {
+		took, added, err := b.restore(ctx, changed)
+		if err != nil {
+			return err
+		}
+		r.atMost(fmt.Sprintf("restore of the running cluster, %d secrets, %d changed", secrets, changed), took.Seconds(), "s", 3)
+		r.atMost("… what it adds to the greatest memory of a peer", added, "MiB", 100)
+	}
+	return nil
+}
+
+// restore changes some secrets, and then restores the previous state from the archive. took is the
+// time after the confirmation. added is the growth of the memory in MiB, with that for the plan.
+func (b *bed) restore(ctx context.Context, changed int) (took time.Duration, added float64, err error) {
 	mark, err := b.operator.Put(ctx, "mark", map[string]string{"v": "then"}, nil)
 	if err != nil {
-		return err
+		return 0, 0, err
 	}
-	last, err := b.operator.Put(ctx, "mark", map[string]string{"v": "now"}, nil)
-	if err != nil {
-		return err
+	if err := errors.Join(b.fill(ctx, "first", changed), b.awaitArchive(ctx, mark.Index+1)); err != nil {
+		return 0, 0, err
 	}
-	if err := harness.Poll(ctx, func() error {
+	stop := b.watchMemory()
+	plan, err := b.operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: mark.Index}, nil)
+	began := time.Now()
+	if err == nil {
+		_, err = b.operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	}
+	took = time.Since(began)
+	used := stop()
+	return took, slices.Max(used) - used[0], err
+}
+
+// awaitArchive waits until the archive has the log up to index.
+func (b *bed) awaitArchive(ctx context.Context, index uint64) error {
+	return harness.Poll(ctx, func() error {
 		s, err := b.operator.Status(ctx)
 		for _, p := range s.Peers {
-			if p.Archive != nil && p.Archive.Shipped >= last.Index {
+			if p.Archive != nil && p.Archive.Shipped >= index {
 				return nil
 			}
 		}
 		return errors.Join(err, errors.New("the archive lags"))
-	}); err != nil {
-		return err
-	}
-	before := b.most()
-	plan, err := b.operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: mark.Index}, nil)
-	if err != nil {
-		return err
-	}
-	began := time.Now()
-	if _, err := b.operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil {
-		return err
-	}
-	r.atMost(fmt.Sprintf("restore of the running cluster, %d secrets", restored), time.Since(began).Seconds(), "s", 3)
-	r.atMost("… what it adds to the greatest memory of a peer", b.most()-before, "MiB", 100)
-	return nil
+	})
 }
 
-// most returns the greatest memory that a peer has had.
-func (b *bed) most() (mib float64) {
-	for _, pid := range b.pids() {
-		mib = max(mib, memory(pid, "VmHWM"))
+// watchMemory notes the resident memory of the largest peer ten times a second. stop returns the
+// figures in MiB, at least one.
+func (b *bed) watchMemory() (stop func() []float64) {
+	most := func() (mib float64) {
+		for _, pid := range b.pids() {
+			mib = max(mib, memory(pid, "VmRSS"))
+		}
+		return math.Round(mib)
 	}
-	return mib
+	used, result := []float64{most()}, make(chan []float64)
+	go func() {
+		for {
+			select {
+			case result <- used:
+				return
+			case <-time.After(100 * time.Millisecond):
+				used = append(used, most())
+			}
+		}
+	}()
+	return func() []float64 { return <-result }
 }
 
 // memory returns a figure of a process in MiB.
@@ -151,37 +217,37 @@ func memory(pid int, figure string) float64 {
 	return n / 1024
 }
 
-// readsWhileSaving compares reads at the leader with and without a snapshot of all peers under way.
+// readsWhileSaving compares reads at the leader during a whole snapshot into the archive with those
+// before it.
 func (b *bed) readsWhileSaving(ctx context.Context, r *results, o *options, of func(string) string) error {
-	_, leader, _, pids, err := b.servers(ctx)
+	peers, err := b.peersFor(ctx, harness.Superuser)
 	if err != nil {
 		return err
 	}
 	read := prepared(func(n int) []byte {
-		return leader.request("POST", client.RouteSecretGet, fmt.Sprintf(`{"path":"first/%d/%d"}`, n, n))
+		return peers[0].request("POST", client.RouteSecretGet, fmt.Sprintf(`{"path":"first/%d/%d"}`, n, n))
 	})
 	var ratios []float64
 	var took time.Duration
-	for range rounds {
-		before, err := leader.drive(ctx, o.clients, o.round, read, cpuOf(pids[1]))
-		if err != nil {
-			return err
-		}
+	for range 3 {
+		// The state must change, or the archive has its snapshot already.
 		if _, err := b.operator.Put(ctx, "mark", map[string]string{"v": "again"}, nil); err != nil {
 			return err
 		}
-		saved := make(chan error, 1)
-		began := time.Now()
-		go func() {
-			_, err := b.operator.SaveSnapshot(ctx)
-			took = time.Since(began)
-			saved <- err
-		}()
-		during, err := leader.drive(ctx, o.clients, o.round, read, cpuOf(pids[1]))
-		if err := errors.Join(err, <-saved); err != nil {
+		before, err := peers[0].rateDuring(ctx, o.clients, read, func() error { return pause(ctx, 3*o.round) })
+		if err != nil {
 			return err
 		}
-		ratios = append(ratios, during.rate/before.rate)
+		during, err := peers[0].rateDuring(ctx, o.clients, read, func() error {
+			began := time.Now()
+			_, err := b.operator.SaveSnapshot(ctx)
+			took = time.Since(began)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		ratios = append(ratios, during/before)
 	}
 	r.Series = append(r.Series, series{Name: of("reads during a snapshot, of those without one"), Values: ratios})
 	r.atLeast(of("reads while a snapshot is written, of those without one"), median(ratios), "", 0.8)

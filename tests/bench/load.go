@@ -139,3 +139,67 @@ func (s *server) drive(ctx context.Context, clients int, length time.Duration, o
 	slices.Sort(times)
 	return measured{float64(len(times)) / took.Seconds(), times[len(times)/2], times[len(times)*99/100], used / time.Duration(len(times))}, nil
 }
+
+// spread divides the clients among the servers. They send the requests that of returns, until it
+// returns nil. spread counts the requests that fail, and retries none.
+func spread(ctx context.Context, servers []*server, clients int, of func(n int) []byte) (failed int64, err error) {
+	var next, failures atomic.Int64
+	var wait sync.WaitGroup
+	errs := make([]error, clients)
+	for i := range clients {
+		wait.Go(func() {
+			s := servers[i%len(servers)]
+			c, err := s.dial(ctx)
+			for err == nil {
+				request := of(int(next.Add(1) - 1))
+				if request == nil || ctx.Err() != nil {
+					c.tls.Close()
+					break
+				}
+				if c.do(request) != nil {
+					failures.Add(1)
+					c.tls.Close()
+					c, err = s.dial(ctx)
+				}
+			}
+			errs[i] = err
+		})
+	}
+	wait.Wait()
+	return failures.Load(), errors.Join(ctx.Err(), errors.Join(errs...))
+}
+
+// upTo ends the requests of spread after count of them.
+func upTo(count int, of func(n int) []byte) func(int) []byte {
+	return func(n int) []byte {
+		if n >= count {
+			return nil
+		}
+		return of(n)
+	}
+}
+
+// rateDuring returns the requests per second that clients make while work runs. Requests that fail do
+// not count.
+func (s *server) rateDuring(ctx context.Context, clients int, of func(n int) []byte, work func() error) (float64, error) {
+	var sent atomic.Int64
+	var took time.Duration
+	done := make(chan error, 1)
+	go func() {
+		time.Sleep(time.Second / 2) // the clients connect
+		sent.Store(0)
+		began := time.Now()
+		err := work()
+		took = time.Since(began)
+		done <- err
+	}()
+	failed, err := spread(ctx, []*server{s}, clients, func(n int) []byte {
+		if len(done) > 0 {
+			return nil
+		}
+		sent.Add(1)
+		return of(n)
+	})
+	err = errors.Join(err, <-done)
+	return float64(sent.Load()-failed) / took.Seconds(), err
+}

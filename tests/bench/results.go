@@ -51,6 +51,8 @@ func (r *results) atLeast(what string, value float64, unit string, aim float64) 
 // Target returns the aim of a row in words.
 func (r row) Target() string {
 	switch {
+	case r.Aim == 0 && r.Most:
+		return "0"
 	case r.Aim == 0:
 		return ""
 	case r.Most:
@@ -62,7 +64,7 @@ func (r row) Target() string {
 // missed returns an error that names the rows which miss their aim.
 func (r *results) missed() (err error) {
 	for _, row := range r.Rows {
-		if row.Aim != 0 && (row.Most && row.Value > row.Aim || !row.Most && row.Value < row.Aim) {
+		if row.Most && row.Value > row.Aim || !row.Most && row.Aim != 0 && row.Value < row.Aim {
 			err = errors.Join(err, fmt.Errorf("%s: %s, and not %s", row.What, row.Figure(), row.Target()))
 		}
 	}
