@@ -2,8 +2,10 @@ package cluster
 
 import (
 	"context"
+	"net"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -77,4 +79,43 @@ func TestReadBesideALargeProposal(t *testing.T) {
 	}
 	c.net.narrow("n1", 0)
 	must(t, <-proposed)
+}
+
+// lateConn delays each read.
+type lateConn struct {
+	net.Conn
+	delay *atomic.Int64
+}
+
+func (c lateConn) Read(b []byte) (int, error) {
+	time.Sleep(time.Duration(c.delay.Load()))
+	return c.Conn.Read(b)
+}
+
+// On slow links, a follower's question takes longer than one round of the leader may.
+func TestReadFarFromTheLeader(t *testing.T) {
+	t.Parallel()
+	var delay atomic.Int64
+	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = func(id string, cfg *Config) {
+		dial := cfg.Dial
+		cfg.Dial = func(ctx context.Context, to, address string) (net.Conn, error) {
+			conn, err := dial(ctx, to, address)
+			if err != nil || id != "n2" {
+				return conn, err
+			}
+			return lateConn{conn, &delay}, nil
+		}
+	}
+	c.startAll()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	f := c.nodes["n2"]
+	eventually(t, "another peer to lead", func() bool { return c.leader() != f || f.TransferLeadership(ctx, "n1") == nil })
+	_, err := f.WaitRead(ctx)
+	must(t, err)
+	delay.Store(int64(f.roundTimeout() * 5 / 4))
+	defer delay.Store(0)
+	_, err = f.WaitRead(ctx)
+	must(t, err)
 }

@@ -83,6 +83,7 @@ type reads struct {
 
 	ready   atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
 	barrier atomic.Bool   // a barrier is in flight
+	distant atomic.Bool   // the last question was slow, although the leader was alive
 
 	slow slow // voters
 
@@ -108,12 +109,30 @@ func (r *reads) askLeader(ctx context.Context) (uint64, error) {
 	if err != nil {
 		r.failures.Add(1)
 	}
+	half := begun.Add(r.n.roundTimeout() / 2)
+	r.distant.Store(time.Now().After(half) && (err == nil || r.hasHeardLeader(half)))
 	return index, err
+}
+
+// hasHeardLeader reports whether a message of the leader has arrived since a time.
+func (r *reads) hasHeardLeader(since time.Time) bool {
+	ra := r.n.raft.Load()
+	return ra != nil && ra.LastContact().After(since)
+}
+
+// patience returns the time for one question to the leader. It is short, so that a frozen leader
+// does not hold up reads. A distant leader gets three round trips: the question's own, the round in
+// flight, and the next one.
+func (r *reads) patience() time.Duration {
+	if r.distant.Load() {
+		return 3 * r.n.roundTimeout()
+	}
+	return r.n.roundTimeout()
 }
 
 func (r *reads) askOnce(ctx context.Context) (uint64, error) {
 	n := r.n
-	ctx, cancel := context.WithTimeout(ctx, n.roundTimeout())
+	ctx, cancel := context.WithTimeout(ctx, r.patience())
 	defer cancel()
 	if n.leads() {
 		return r.round.do(ctx)
