@@ -22,8 +22,7 @@ var (
 func CheckKey(key string) error {
 	lower := strings.ToLower(key)
 	if !slices.Contains(conditionKeys, lower) && !headerKey.MatchString(lower) {
-		return invalid("the condition key %q is unknown; use %s or s3:x-amz-HEADER",
-			key, strings.Join(conditionKeys, ", "))
+		return invalid("the condition key %q is unknown; docs/object-policies.md lists the known ones", key)
 	}
 	return nil
 }
