@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
-	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
 	"github.com/spike-ha/spike-ha/api/client"
@@ -72,20 +71,11 @@ func TestAccess(t *testing.T) {
 	t.Run("NoRouteIsOpenToOutsiders", func(t *testing.T) {
 		for _, method := range []string{"GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"} {
 			for _, path := range []string{"/photos", "/photos/private"} {
-				for query := range strings.FieldsSeq("x acl attributes cors delete legal-hold list-type=2 location object-lock ownershipControls policy policyStatus " +
+				for query := range strings.FieldsSeq("x-id=1 acl attributes cors delete legal-hold list-type=2 location object-lock ownershipControls policy policyStatus " +
 					"retention tagging uploads uploadId=1 uploadId=1&partNumber=1 versioning versions versionId=null website location&versioning") {
-					for _, signed := range []bool{false, true} {
-						r, err := http.NewRequestWithContext(t.Context(), method, "https://"+g.address()+path+"?"+query, nil)
-						check(t, err)
-						if r.Header.Set("X-Amz-Content-Sha256", "UNSIGNED-PAYLOAD"); signed {
-							key := aws.Credentials{AccessKeyID: "stranger", SecretAccessKey: secretOf("stranger")}
-							check(t, v4.NewSigner().SignHTTP(t.Context(), key, r, "UNSIGNED-PAYLOAD", "s3", "us-east-1", time.Now()))
-						}
-						answer, err := g.base.HTTPClient.Do(r)
-						check(t, err)
-						answer.Body.Close()
-						if status := answer.StatusCode; status < 400 || status == 404 || status == 500 {
-							t.Errorf("%s %s, signed: %t: %s", method, r.URL, signed, answer.Status)
+					for _, id := range []string{"", "stranger"} {
+						if status, err := g.send(t, id, method+" "+path+"?"+query, nil); status < 400 || status == 404 || status == 500 {
+							t.Errorf("%s %s?%s by %q: %d, %v", method, path, query, id, status, err)
 						}
 					}
 				}
@@ -106,6 +96,7 @@ func TestAccess(t *testing.T) {
 		refused(t, read(stranger, "private")(), "AccessDenied")
 		refused(t, read(stranger, "shared/../private")(), "NoSuchKey")
 		refused(t, read(g.as("reader"), "private")(), "AccessDenied")
+		refused(t, errOf(download(g.as("reader"), "photos", "private", func(in *s3.GetObjectInput) { in.VersionId = new("null") })), "AccessDenied")
 		setPolicy(t, `{"Effect":"Allow","Principal":"*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/*"}`)
 		refused(t, read(g.as("", func(o *s3.Options) { o.Credentials = aws.AnonymousCredentials{} }), "private")(), "AccessDenied")
 	})
@@ -131,7 +122,7 @@ func TestAccess(t *testing.T) {
 		check(t, read(session, "shared/a")())
 		g.put("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.Domain+"/shop/", "tenant", "acme", "right", "read")
 		becomes(t, "", read(session, "private"))
-		g.put("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.Domain+"/shop/web", "tenant", "acme", "right", "none")
+		g.put("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.Domain+"/shop/web", "tenant", "acme", "right", "read", "country", "mistyped")
 		becomes(t, "AccessDenied", read(session, "private"))
 		g.put("sessions", "key", strings.Repeat("0f", 32))
 		becomes(t, "InvalidToken", read(session, "shared/a"))

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/identity"
 	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/placement"
 )
 
 // Config has all settings of a gateway. App names their flags and defaults. What is secret comes from
@@ -27,10 +28,11 @@ type Config struct {
 	ControlListen            string // address for spikectl
 	MetricsListen            string // address for metrics and probes; none if empty
 
-	Memory       int64 // MiB of buffers for uploads and repairs
-	RepairBudget int64 // MiB of blobs that are repaired in a second
-	Samples      int   // random blobs whose copies are verified in a day
-	Restore      bool  // whether an empty catalogue is filled from its backup
+	Memory       int64            // MiB of buffers for uploads and repairs
+	RepairBudget int64            // MiB of blobs that are repaired in a second
+	Samples      int              // random blobs whose copies are verified in a day
+	Restore      bool             // whether an empty catalogue is filled from its backup
+	Abandon      []placement.Lock // region locks whose buckets a restore leaves out
 	LogLevel     string
 }
 
@@ -66,6 +68,7 @@ func App(stderr io.Writer) *cli.App {
 			&cli.Int64Flag{Destination: &c.RepairBudget, Name: "repair-budget", EnvVars: env("repair-budget"), Value: 32, Usage: "`MIB` of blobs to repair or move in a second"},
 			&cli.IntFlag{Destination: &c.Samples, Name: "samples", EnvVars: env("samples"), Value: 100, Usage: "`NUMBER` of random blobs whose copies are verified in a day"},
 			&cli.BoolFlag{Destination: &c.Restore, Name: "restore", Usage: "if the catalogue is empty, fill it from the stores, and end the gateways of the previous one"},
+			&cli.StringSliceFlag{Name: "abandon", Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores are lost"},
 			&cli.StringFlag{Destination: &c.LogLevel, Name: "log-level", EnvVars: []string{"SPIKE_SYSTEM_LOG_LEVEL"}, Value: "info", Usage: "`LEVEL`: debug, info, warn or error"},
 		},
 		ErrWriter:      stderr,
@@ -75,6 +78,13 @@ func App(stderr io.Writer) *cli.App {
 				return fmt.Errorf("unexpected argument %q; every setting is a flag", line.Args().First())
 			}
 			c.Addresses, c.TrustDomains = line.StringSlice("address"), line.StringSlice("trust-root")
+			for _, countries := range line.StringSlice("abandon") {
+				lock, err := placement.ParseLock(strings.ReplaceAll(countries, "+", ","))
+				if err != nil || lock == "" {
+					return errors.New("--abandon takes the countries of one region lock, such as CH+DE")
+				}
+				c.Abandon = append(c.Abandon, lock)
+			}
 			return Run(line.Context, c, stderr)
 		},
 	}

@@ -80,7 +80,7 @@ func TestConformance(t *testing.T) {
 	}
 	w := newWorld(t, "de-2", "ch-1")
 	for _, id := range []string{"suite", "main", "alt", "tenant"} {
-		w.key(id, id, "own")
+		w.put("keys/"+id, "secret", secretOf(id), "tenant", id, "right", "own")
 	}
 	g := w.newGateway().start(t)
 	t.Run("versitygw", g.runVersitygw)

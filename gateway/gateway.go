@@ -112,7 +112,7 @@ func (g *gateway) prepare(ctx context.Context) error {
 	err := g.backup.Open(ctx)
 	if errors.Is(err, backup.ErrMissing) && g.Restore {
 		g.log.Info("restoring the catalogue from the stores")
-		err = errors.Join(g.backup.Restore(ctx), g.fleet.Refresh(ctx))
+		err = errors.Join(g.backup.Restore(ctx, g.Abandon), g.fleet.Refresh(ctx))
 	}
 	if err == nil {
 		g.fleet.ProbeNew(ctx)
@@ -123,7 +123,7 @@ func (g *gateway) prepare(ctx context.Context) error {
 // serve opens the ports before it prepares, so that a wrong setting cannot follow a restore.
 func (g *gateway) serve(ctx context.Context) error {
 	s3, err := front.Listen(front.Config{Listen: g.Listen, CertificateFile: g.CertificateFile, KeyFile: g.KeyFile, Region: g.Region,
-		Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, Recorder: g.recorder, Log: g.log})
+		Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, SaveCatalogue: g.backup.Save, Recorder: g.recorder, Log: g.log})
 	if err != nil {
 		return err
 	}

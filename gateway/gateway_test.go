@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"mime/multipart"
+	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -119,6 +121,7 @@ func TestObjects(t *testing.T) {
 		refused(t, create(""), "InvalidTag")
 		check(t, create("DE"))
 		duplicate("german", "copy")
+		refused(t, errOf(owner.CopyObject(t.Context(), &s3.CopyObjectInput{Bucket: bucket, Key: new("abroad"), CopySource: new("german/copy")})), "AccessDenied")
 		for _, path := range g.added(t, before, 2*2) {
 			check(t, expect(!strings.HasPrefix(path, g.stores["ch-1"].Data), "%s is abroad", path))
 		}
@@ -187,6 +190,44 @@ func TestObjects(t *testing.T) {
 	t.Run("WhatIsMissingIsNotImplemented", func(t *testing.T) {
 		refused(t, upload(owner, "photos", "x", nil, func(in *s3.PutObjectInput) { in.ACL = types.ObjectCannedACLPublicRead }), "NotImplemented")
 		refused(t, upload(owner, "photos", "x", nil, func(in *s3.PutObjectInput) { in.ServerSideEncryption = types.ServerSideEncryptionAwsKms }), "NotImplemented")
+		for _, request := range []string{"PUT /photos/large?encryption", "DELETE /photos/large?annotation", "DELETE /photos/large?legal-hold",
+			"DELETE /photos?versioning", "PUT /photos/large?x-amz-copy-source=photos/once", "GET /photos/large?torrent"} {
+			if status, err := g.send(t, "owner", request, nil); status != http.StatusNotImplemented {
+				t.Errorf("%s: %d, %v", request, status, err)
+			}
+		}
+		g.same(t, "photos", "large", large)
+	})
+
+	t.Run("AFormEndsWithItsFile", func(t *testing.T) {
+		signed, err := s3.NewPresignClient(owner).PresignPostObject(t.Context(), &s3.PutObjectInput{Bucket: bucket, Key: new("form")})
+		check(t, err)
+		var text bytes.Buffer
+		form := multipart.NewWriter(&text)
+		for name, value := range signed.Values {
+			check(t, form.WriteField(name, value))
+		}
+		check(t, errors.Join(form.WriteField("file", string(large[:99999])), form.WriteField("submit", "Upload"), form.Close()))
+		check(t, errOf(g.send(t, "", "POST /photos", bytes.NewReader(text.Bytes()), "Content-Type", form.FormDataContentType())))
+		g.same(t, "photos", "form", large[:99999])
+		check(t, errOf(g.send(t, "owner", "PUT /photos/form", bytes.NewReader(text.Bytes()), "Content-Type", form.FormDataContentType())))
+		g.same(t, "photos", "form", text.Bytes())
+	})
+
+	t.Run("ATrailerHasALimit", func(t *testing.T) {
+		endless := &io.LimitedReader{R: zeros{}, N: 256 << 20}
+		reader, writer := io.Pipe()
+		sent := make(chan error)
+		go func() {
+			_, err := io.Copy(writer, io.MultiReader(strings.NewReader("1\r\nx\r\n0\r\n"), endless))
+			writer.Close()
+			sent <- err
+		}()
+		g.send(t, "owner", "PUT /photos/trailer", reader, "X-Amz-Content-Sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
+			"X-Amz-Decoded-Content-Length", "1", "X-Amz-Trailer", "x-amz-checksum-crc32")
+		if <-sent == nil {
+			t.Error("the gateway has read the whole trailer")
+		}
 	})
 
 	t.Run("SurviveAKill", func(t *testing.T) {

@@ -118,8 +118,10 @@ func TestStores(t *testing.T) {
 		g.harm(s3server.Rule{Fault: s3server.ResetBefore}, "de-3", "ch-1")
 		check(t, upload(owner, "photos", "five", body, five))
 		await(t, control, "de-3", func(all objects.Status, _ objects.Store) bool { return all.Due == 1 })
+		g.harm(s3server.Rule{Fault: s3server.ResetBefore}, "ch-1")
+		await(t, control, "de-3", func(all objects.Status, s objects.Store) bool { return all.Due == 1 && s.Blobs == 1 })
 		g.heal()
-		await(t, control, "de-3", func(all objects.Status, s objects.Store) bool { return all.Due == 0 && s.Blobs == 1 })
+		await(t, control, "ch-1", func(all objects.Status, s objects.Store) bool { return all.Due == 0 && s.Blobs == 1 })
 	})
 
 	t.Run("MetricsNameThem", func(t *testing.T) {
@@ -140,6 +142,7 @@ func TestCatalogue(t *testing.T) {
 	w := newWorld(t, "de-2", "ch-1")
 	g, body := w.newGateway().start(t), bytesOf(1000)
 	g.createBucket(t, "photos")
+	g.createBucket(t, "gone")
 	check(t, upload(g.as("owner"), "photos", "kept", body))
 	check(t, g.child.Stop(nil))
 
@@ -154,8 +157,10 @@ func TestCatalogue(t *testing.T) {
 	t.Run("ARestoreEndsThePreviousOne", func(t *testing.T) {
 		previous := g.start(t)
 		w.newGateway().refusesToStart(t, "--restore")
+		check(t, errOf(g.as("owner").DeleteBucket(t.Context(), &s3.DeleteBucketInput{Bucket: new("gone")})))
 		w.put("database", "url", database.Lossy(database.Database(t), "in-doubt"))
 		g = w.newGateway("--restore").start(t)
+		refused(t, upload(g.as("owner"), "gone", "a", body), "NoSuchBucket")
 		g.same(t, "photos", "kept", body)
 		previous.ends(t, "has replaced this one")
 		defer w.revoke(t, "database")()

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -15,8 +16,10 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
+	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/smithy-go"
 
@@ -253,6 +256,27 @@ func (g *instance) with(c aws.Credentials, change ...func(*s3.Options)) *s3.Clie
 	o.BaseEndpoint, o.Retryer = new("https://"+g.address()), aws.NopRetryer{}
 	o.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return c, nil })
 	return s3.New(o, change...)
+}
+
+// send sends a request such as "GET /photos", signed with an access key unless id is empty. headers are
+// names and values in turn.
+func (g *instance) send(t testing.TB, id, request string, body io.Reader, headers ...string) (status int, err error) {
+	method, path, _ := strings.Cut(request, " ")
+	r, err := http.NewRequestWithContext(t.Context(), method, "https://"+g.address()+path, body)
+	check(t, err)
+	r.Header.Set("X-Amz-Content-Sha256", "UNSIGNED-PAYLOAD")
+	for pair := range slices.Chunk(headers, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	if key := (aws.Credentials{AccessKeyID: id, SecretAccessKey: secretOf(id)}); id != "" {
+		check(t, v4.NewSigner().SignHTTP(t.Context(), key, r, r.Header.Get("X-Amz-Content-Sha256"), "s3", "us-east-1", time.Now()))
+	}
+	answer, err := g.base.HTTPClient.Do(r)
+	if err != nil {
+		return 0, err
+	}
+	defer answer.Body.Close()
+	return answer.StatusCode, errOf(io.Copy(io.Discard, answer.Body))
 }
 
 // control returns a client of the control port, for the identity with a path.

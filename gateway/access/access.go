@@ -57,6 +57,11 @@ func (a Action) isAboutPolicy() bool {
 	return a == "GetBucketPolicy" || a == "PutBucketPolicy" || a == "DeleteBucketPolicy"
 }
 
+var variants = strings.NewReplacer("ObjectVersionAttributes", "Object", "ObjectAttributes", "Object", "ObjectVersion", "Object")
+
+// plain returns the action of which this one is a variant, such as GetObject for GetObjectVersion.
+func (a Action) plain() Action { return Action(variants.Replace(string(a))) }
+
 // right returns the least right that includes the action.
 func (a Action) right() Right {
 	switch a {
@@ -88,8 +93,14 @@ func (c Caller) Decide(r Request) (allowed bool, by string) {
 	if granted && r.Action.isAboutPolicy() {
 		return true, "grant"
 	}
-	d := r.Policy.Decide(s3policy.Request{Key: c.Key, SPIFFEID: c.SPIFFEID, Tenant: c.Tenant,
-		Action: "s3:" + string(r.Action), Bucket: r.Bucket, Object: r.Object, Value: r.Value})
+	ask := func(action Action) s3policy.Decision {
+		return r.Policy.Decide(s3policy.Request{Key: c.Key, SPIFFEID: c.SPIFFEID, Tenant: c.Tenant,
+			Action: "s3:" + string(action), Bucket: r.Bucket, Object: r.Object, Value: r.Value})
+	}
+	d := ask(r.Action)
+	if granted && d.Effect == s3policy.None {
+		d = ask(r.Action.plain()) // so that a grant is no way around a Deny
+	}
 	switch {
 	case d.Effect != s3policy.None:
 		return d.Effect == s3policy.Allow, "statement " + d.Statement

@@ -13,6 +13,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -24,6 +25,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/blobs"
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/internal/pause"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -42,8 +44,6 @@ const (
 	lease = 3 * time.Second // time after which another gateway takes over the work
 	// lagAlarm is the lag from which there is an alarm.
 	lagAlarm = 30 * time.Second
-	// fullPiece is the size from which a piece is not joined with others any more.
-	fullPiece = 4 << 20
 )
 
 // Backup is the backup of one catalogue. It is safe for concurrent use.
@@ -53,6 +53,10 @@ type Backup struct {
 	Heads     Heads
 	Dir       string // where pieces are put together
 	Log       *slog.Logger
+
+	// Run owns the next two fields.
+	dumped   error     // result of the last dump
+	nextDump time.Time // earliest time for the next one
 
 	mu      sync.Mutex // guards the next fields
 	seen    head       // last head that was read
@@ -92,7 +96,7 @@ func (b *Backup) confirm(ctx context.Context) (head, error) {
 	if h.Catalogue != b.Catalogue.ID() {
 		return h, ErrReplaced
 	}
-	if err = b.Catalogue.Confirm(ctx, h.end()); errors.Is(err, catalogue.ErrDiverged) {
+	if err = b.Catalogue.Confirm(ctx, h.last().Point); errors.Is(err, catalogue.ErrDiverged) {
 		return h, ErrOld
 	}
 	b.mu.Lock()
@@ -138,14 +142,38 @@ func (b *Backup) step(ctx context.Context, holder string) error {
 	if ok, err := b.Catalogue.Lease(ctx, "backup", holder, lease); !ok {
 		return err
 	}
-	return b.Save(ctx)
+	defer b.keepLease(ctx, holder)()
+	saved := b.Save(ctx)
+	h, err := b.confirm(ctx)
+	switch begin := time.Now(); {
+	case err != nil:
+		return err
+	case !h.needsDump(b.Stores):
+		b.dumped = nil
+	case begin.After(b.nextDump):
+		// No change is saved during a dump, so dumps take a tenth of the time at most.
+		b.dumped = b.dump(ctx)
+		b.nextDump = begin.Add(10 * time.Since(begin))
+	}
+	return cmp.Or(saved, b.dumped)
+}
+
+// keepLease renews the lease until stop is called.
+func (b *Backup) keepLease(ctx context.Context, holder string) (stop func()) {
+	working, stop := context.WithCancel(ctx)
+	go func() {
+		for pause.For(working, every) {
+			_, _ = b.Catalogue.Lease(ctx, "backup", holder, lease) // without it, work is only done twice
+		}
+	}()
+	return stop
 }
 
 // track notes the last change of the catalogue, and reports whether there is nothing to do.
 func (b *Backup) track(last int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	saved := b.seen.end().Number
+	saved := b.seen.last().Number
 	if saved >= b.wanted {
 		b.wanted, b.behind = last, time.Now()
 	}
@@ -164,83 +192,6 @@ func (b *Backup) note(err error) {
 		b.Log.Info("the catalogue is saved again")
 	}
 	b.failure = err
-}
-
-// Save returns nil once the backup has all changes from before the call. So it also proves that this
-// catalogue is the current one. Errors: ErrReplaced, ErrOld.
-func (b *Backup) Save(ctx context.Context) error {
-	last, err := b.Catalogue.Last(ctx)
-	for first := true; err == nil || secret.CodeOf(err) == secret.CodeConflict; first = false {
-		var h head
-		switch h, err = b.confirm(ctx); {
-		case err != nil:
-			return err
-		case first && h.needsDump(b.Stores):
-			// If the dump fails, the changes must still be saved.
-			if err = b.dump(ctx, h); err != nil && h.end().Number < last {
-				err = errors.Join(err, b.extend(ctx, h))
-			}
-		case h.end().Number >= last:
-			return nil
-		default:
-			if err = b.extend(ctx, h); errors.Is(err, catalogue.ErrGap) || errors.Is(err, catalogue.ErrNoPlace) {
-				err = b.dump(ctx, h) // it leaves out deleted buckets, whose stores may be gone
-			}
-		}
-	}
-	return err
-}
-
-// extend adds one piece with changes. Pieces that are not larger are joined with it. So there are few
-// pieces, and each change is sent only a few times.
-func (b *Backup) extend(ctx context.Context, h head) error {
-	if len(h.Pieces) == 0 {
-		return catalogue.ErrGap
-	}
-	statements, end, err := b.Catalogue.Changes(ctx, h.end().Number, fullPiece)
-	if err != nil {
-		return err
-	}
-	keep, count := len(h.Pieces), len(statements)
-	for ; keep > 1 && h.Pieces[keep-1].Statements <= count && h.Pieces[keep-1].Size < fullPiece; keep-- {
-		count += h.Pieces[keep-1].Statements
-	}
-	if keep < len(h.Pieces) {
-		joined, further, err := b.Catalogue.Changes(ctx, h.Pieces[keep-1].Number, 4*fullPiece)
-		if err == nil && further.Number >= end.Number {
-			h.Pieces, statements, end = h.Pieces[:keep], joined, further
-		}
-	}
-	return b.add(ctx, h, func(emit func(catalogue.Statement) error) (catalogue.Point, error) {
-		for _, s := range statements {
-			if err := emit(s); err != nil {
-				return end, err
-			}
-		}
-		return end, nil
-	})
-}
-
-// dump replaces all pieces by one.
-func (b *Backup) dump(ctx context.Context, h head) error {
-	h.Pieces = nil
-	return b.add(ctx, h, func(emit func(catalogue.Statement) error) (catalogue.Point, error) {
-		return b.Catalogue.Dump(ctx, emit)
-	})
-}
-
-// add stores a piece, and appends it to the head.
-func (b *Backup) add(ctx context.Context, h head, produce producer) error {
-	isDump := len(h.Pieces) == 0
-	p, err := writePiece(ctx, b.Stores, b.Dir, isDump, produce)
-	if err != nil {
-		return err
-	}
-	h.Pieces = append(slices.Clip(h.Pieces), p)
-	if err := h.write(ctx, b.Heads); err != nil || !isDump && p.Size < fullPiece {
-		return err
-	}
-	return b.Catalogue.Forget(ctx, p.Number) // this piece is never joined, so its changes are not read again
 }
 
 // Uses reports whether the backup has a copy in a store.
@@ -280,39 +231,14 @@ func (b *Backup) Alarms() (alarms []string) {
 	if b.failure != nil {
 		alarms = append(alarms, fmt.Sprintf("saving the catalogue failed, and is retried: %v", b.failure))
 	}
-	return alarms
-}
-
-// Restore fills an empty catalogue from the backup, and ends the gateways of the previous catalogue.
-// After an error it can be repeated.
-func (b *Backup) Restore(ctx context.Context) error {
-	h, err := readHead(ctx, b.Heads)
-	if err != nil {
-		return err
-	}
-	load := func(apply func(catalogue.Statement) error) error {
-		for i, p := range h.Pieces {
-			if err := p.read(ctx, b.Stores, apply); err != nil {
-				return fmt.Errorf("restoring piece %d of the catalogue's backup: %w", i+1, err)
+	for _, p := range b.seen.Pieces {
+		for lock, copies := range p.Short {
+			if copies < 2 {
+				alarms = append(alarms, fmt.Sprintf("a part of the backup for %s has %s; bring their stores back, or add one",
+					bucketsOf(lock), [...]string{"no copy", "only one copy"}[copies]))
 			}
 		}
-		return nil
 	}
-	// A backup that cannot be read must not end a catalogue that may still be good.
-	if err := load(func(catalogue.Statement) error { return nil }); err != nil {
-		return fmt.Errorf("%w; nothing was changed", err)
-	}
-	for taken := false; !taken; taken = err == nil {
-		if h, err = readHead(ctx, b.Heads); err == nil {
-			h.Catalogue = b.Catalogue.ID()
-			err = h.write(ctx, b.Heads)
-		}
-		if err != nil && secret.CodeOf(err) != secret.CodeConflict {
-			return err
-		}
-	}
-	if err := b.Catalogue.Restore(ctx, h.end().Number, load); err != nil {
-		return err
-	}
-	return b.Open(ctx)
+	slices.Sort(alarms)
+	return slices.Compact(alarms)
 }

@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"testing"
+	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
@@ -44,13 +45,13 @@ func TestBackup(t *testing.T) {
 	restores := func(t *testing.T, h heads, bucket int64) {
 		t.Helper()
 		restored := of(testkit.Catalogue(t), &h)
-		check(t, restored.Restore(t.Context()))
+		check(t, restored.Restore(t.Context(), nil))
 		_, err := restored.Catalogue.Object(t.Context(), bucket, testkit.Canary, "")
 		check(t, err)
 	}
 	b := of(r.Catalogue, kept)
 	check(t, b.Open(t.Context()))
-	r.Put(t, "german", "DE")
+	german := r.Put(t, "german", "DE")
 	// One name goes back and forth between two locks that have no country in common.
 	moving, earlier := r.Put(t, "moving", "US"), map[int64]heads{}
 	for i := range 12 {
@@ -110,9 +111,57 @@ func TestBackup(t *testing.T) {
 			r.Stores[name].Do(s3server.Rule{Fault: s3server.Flipped, Method: "GET"})
 			defer r.Stores[name].Do()
 		}
-		if of(testkit.Catalogue(t), kept).Restore(t.Context()) == nil {
+		if of(testkit.Catalogue(t), kept).Restore(t.Context(), nil) == nil {
 			t.Error("a damaged backup was restored")
 		}
+		check(t, b.Save(t.Context()))
+	})
+
+	// outage stops some stores. After their return, the backup must become whole by itself.
+	outage := func(t *testing.T, names ...string) (end func()) {
+		for _, name := range names {
+			r.Stores[name].Do(s3server.Rule{Fault: s3server.Internal})
+		}
+		return func() {
+			if len(b.Alarms()) == 0 {
+				t.Error("there was no alarm")
+			}
+			for _, name := range names {
+				r.Stores[name].Do()
+				check(t, r.Blobs.Members()[name].Check(t.Context()))
+			}
+			b.nextDump = time.Time{}
+			_ = b.step(t.Context(), "test") // it still reports the outage
+			if check(t, b.Save(t.Context())); len(b.Alarms()) > 0 {
+				t.Error(b.Alarms())
+			}
+		}
+	}
+	touch := func(bucket int64) {
+		check(t, r.Catalogue.Configure(t.Context(), bucket, func(*catalogue.Bucket) error { return nil }))
+	}
+
+	t.Run("OneLockDoesNotHoldUpTheOthers", func(t *testing.T) {
+		end := outage(t, "de-1", "de-2")
+		var later int64
+		for i := range 4 {
+			touch(german)
+			if later = r.Put(t, fmt.Sprint("later", i), "US"); b.Save(t.Context()) == nil {
+				t.Error("all changes are said to be saved")
+			}
+		}
+		during, abandoning := *kept, of(testkit.Catalogue(t), new(*kept))
+		check(t, abandoning.Restore(t.Context(), []placement.Lock{"DE"}))
+		_, err := abandoning.Catalogue.Object(t.Context(), later, testkit.Canary, "")
+		check(t, err)
+		end()
+		restores(t, during, later)
+		restores(t, during, german)
+	})
+
+	t.Run("ASingleCopyIsNotLeftAlone", func(t *testing.T) {
+		defer outage(t, "us-1")()
+		touch(moving)
 		check(t, b.Save(t.Context()))
 	})
 
@@ -121,7 +170,7 @@ func TestBackup(t *testing.T) {
 		if err := of(r.Catalogue, ahead).Save(t.Context()); !errors.Is(err, ErrOld) {
 			t.Error(err)
 		}
-		check(t, of(testkit.Catalogue(t), kept).Restore(t.Context()))
+		check(t, of(testkit.Catalogue(t), kept).Restore(t.Context(), nil))
 		if err := b.Save(t.Context()); !errors.Is(err, ErrReplaced) {
 			t.Error(err)
 		}
@@ -134,7 +183,7 @@ func TestGoldenHead(t *testing.T) {
 	check(t, err)
 	h, err := readHead(t.Context(), &heads{text: string(want), version: 1})
 	check(t, err)
-	if got, err := json.MarshalIndent(h, "", "\t"); err != nil || string(got)+"\n" != string(want) || h.end().Number != 7 {
+	if got, err := json.MarshalIndent(h, "", "\t"); err != nil || string(got)+"\n" != string(want) || h.last().Number != 7 {
 		t.Errorf("%s\n%v", got, err)
 	}
 }

@@ -6,12 +6,14 @@ import (
 
 	"github.com/spike-ha/spike-ha/gateway/blobs"
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/placement"
 )
 
 // body has all that is needed to read stored bytes without a catalogue. It is secret.
 type body struct {
-	Key      []byte    `json:"key"`
-	Segments []segment `json:"segments"`
+	Lock     placement.Lock `json:"lock,omitempty"`
+	Key      []byte         `json:"key"`
+	Segments []segment      `json:"segments"`
 }
 
 type segment struct {
@@ -27,8 +29,8 @@ func (s segment) blob() catalogue.Blob {
 	return b
 }
 
-func describe(key blobs.Key, c blobs.Content) body {
-	b := body{Key: key[:]}
+func describe(to blobs.Target, c blobs.Content) body {
+	b := body{Lock: to.Rule.Lock, Key: to.Key[:]}
 	for i, s := range c.Segments {
 		b.Segments = append(b.Segments, segment{s.Blob[:], s.Size, s.Key[:], c.Blobs[i].Copies})
 	}

@@ -8,15 +8,15 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/gateway/blobs"
-	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/gateway/provider"
+	"github.com/spike-ha/spike-ha/placement"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// A new dump is due after dumpEvery, or after weakFor if a piece has too few copies. It is also due
-// after mostPieces, or when the changes have more statements than both the dump and leastGrowth.
+// A new dump is due after dumpEvery, after mostPieces, or when the changes have more statements than both
+// the dump and leastGrowth.
 const (
 	dumpEvery   = 24 * time.Hour
-	weakFor     = time.Hour
 	mostPieces  = 200
 	leastGrowth = 100_000
 )
@@ -39,12 +39,12 @@ type head struct {
 	version secret.Version
 }
 
-// end returns the state that the backup restores.
-func (h head) end() catalogue.Point {
+// last returns the last piece, whose Point is the state that the backup restores.
+func (h head) last() piece {
 	if len(h.Pieces) == 0 {
-		return catalogue.Point{}
+		return piece{}
 	}
-	return h.Pieces[len(h.Pieces)-1].Point
+	return h.Pieces[len(h.Pieces)-1]
 }
 
 // needsDump reports whether a dump should replace the pieces.
@@ -55,9 +55,27 @@ func (h head) needsDump(stores *blobs.Stores) bool {
 			changes += p.Statements
 		}
 		age, isLeaving := time.Since(p.Made), func(name string) bool { return !members[name].Active }
-		if age > dumpEvery || p.Weak && age > weakFor || slices.ContainsFunc(p.Stores, isLeaving) ||
+		if age > dumpEvery || p.canImprove(members) && (i > 0 || age > time.Minute) || slices.ContainsFunc(p.Stores, isLeaving) ||
 			i >= mostPieces || changes > max(h.Pieces[0].Statements, leastGrowth) {
 			return true
+		}
+	}
+	return false
+}
+
+// canImprove reports whether a lock is missing, or whether the good stores would now take more copies.
+func (p piece) canImprove(members map[string]blobs.Member) bool {
+	var good []placement.Store
+	for _, m := range members {
+		if m.Active && m.Health() == provider.Good {
+			good = append(good, m.Store.Store)
+		}
+	}
+	for lock, copies := range p.Short {
+		for _, class := range classes {
+			if _, ok := (placement.Rule{Class: class, Lock: lock}).Choose(good); copies == 0 || ok && class.Copies > copies {
+				return true
+			}
 		}
 	}
 	return false
@@ -69,7 +87,7 @@ func readHead(ctx context.Context, heads Heads) (h head, err error) {
 		return h, err
 	}
 	if json.Unmarshal([]byte(text), &h) != nil || h.Catalogue == "" {
-		return h, errors.New("the secret with the head of the catalogue's backup is not understood; bring back an earlier version of it")
+		return h, errors.New("the secret with the head of the catalogue's backup is not understood; bring back the last version that a gateway wrote")
 	}
 	return h, nil
 }

@@ -23,10 +23,40 @@ type piece struct {
 	catalogue.Point           // state after the piece
 	Made            time.Time `json:"made"` // time before its first copy was made
 	Statements      int       `json:"statements"`
-	Size            int64     `json:"size"`           // bytes of its files
-	Stores          []string  `json:"stores"`         // all stores with one of its copies
-	Weak            bool      `json:"weak,omitempty"` // whether a file has fewer copies than usual
-	Files           body      `json:"files"`          // a list with the body of each file
+	Size            int64     `json:"size"`   // bytes of its files
+	Stores          []string  `json:"stores"` // all stores with one of its copies
+	Files           body      `json:"files"`  // a list with the body of each file
+	// Short has the number of copies for each lock whose file has fewer than usual. 0 means that no store
+	// took the file. All later pieces then leave that lock out, so that its buckets keep an earlier state.
+	Short map[placement.Lock]int `json:"short,omitempty"`
+}
+
+// missing returns the locks that the piece leaves out.
+func (p piece) missing() (locks []placement.Lock) {
+	for lock, copies := range p.Short {
+		if copies == 0 {
+			locks = append(locks, lock)
+		}
+	}
+	return locks
+}
+
+// lockError is a failure to store the file of one lock.
+type lockError struct {
+	lock placement.Lock
+	error
+}
+
+func (e lockError) Error() string {
+	return fmt.Sprintf("the file for %s: %v", bucketsOf(e.lock), e.error)
+}
+func (e lockError) Unwrap() error { return e.error }
+
+func bucketsOf(lock placement.Lock) string {
+	if lock == "" {
+		return "the buckets without a region lock"
+	}
+	return "the buckets with the region lock " + string(lock)
 }
 
 // line is a statement, with its position in the piece.
@@ -57,8 +87,12 @@ func newDraft(dir string, compress bool) (d draft, err error) {
 	return d, errors.Join(err, os.Remove(d.file.Name())) // so that a crash leaves nothing behind
 }
 
-func writePiece(ctx context.Context, stores *blobs.Stores, dir string, compress bool, produce producer) (p piece, err error) {
-	p.Made = time.Now().UTC().Truncate(time.Second)
+// writePiece stores the statements of a producer, without those of some locks.
+func writePiece(ctx context.Context, stores *blobs.Stores, dir string, compress bool, without []placement.Lock, produce producer) (p piece, err error) {
+	p.Made, p.Short = time.Now().UTC().Truncate(time.Second), map[placement.Lock]int{}
+	for _, lock := range without {
+		p.Short[lock] = 0
+	}
 	drafts := map[placement.Lock]draft{}
 	defer func() {
 		for _, d := range drafts {
@@ -66,6 +100,9 @@ func writePiece(ctx context.Context, stores *blobs.Stores, dir string, compress 
 		}
 	}()
 	p.Point, err = produce(func(s catalogue.Statement) (err error) {
+		if slices.Contains(without, s.Lock) {
+			return nil
+		}
 		if _, ok := drafts[s.Lock]; !ok {
 			if drafts[s.Lock], err = newDraft(dir, compress); err != nil {
 				return err
@@ -95,7 +132,7 @@ func writePiece(ctx context.Context, stores *blobs.Stores, dir string, compress 
 		}
 		f, err := p.keep(ctx, stores, d.file, size, lock)
 		if err != nil {
-			return p, fmt.Errorf("the part for the lock %q: %w", lock, err)
+			return p, lockError{lock, err}
 		}
 		files, p.Size = append(files, f), p.Size+size
 	}
@@ -113,10 +150,12 @@ var classes = []placement.Class{{Copies: 3, Regions: 2}, {Copies: 2, Sites: 2}, 
 func (p *piece) keep(ctx context.Context, stores *blobs.Stores, data io.ReaderAt, size int64, lock placement.Lock) (_ body, err error) {
 	to := blobs.Target{Folder: blobs.Backups, Key: blobs.NewKey()}
 	var content blobs.Content
-	for _, class := range classes {
+	for i, class := range classes {
 		to.Rule = placement.Rule{Class: class, Lock: lock}
 		content, err = stores.Write(ctx, to, io.NewSectionReader(data, 0, size), size)
-		p.Weak = p.Weak || errors.Is(err, blobs.ErrTooFew) || class.Copies == 1
+		if was, ok := p.Short[lock]; i > 0 && (!ok || class.Copies < was) {
+			p.Short[lock] = class.Copies
+		}
 		if !errors.Is(err, blobs.ErrTooFew) && !errors.Is(err, catalogue.ErrNoPlace) {
 			break
 		}
@@ -126,11 +165,11 @@ func (p *piece) keep(ctx context.Context, stores *blobs.Stores, data io.ReaderAt
 	}
 	slices.Sort(p.Stores)
 	p.Stores = slices.Compact(p.Stores)
-	return describe(to.Key, content), err
+	return describe(to, content), err
 }
 
-// read passes the statements of the piece to apply, in their order.
-func (p piece) read(ctx context.Context, stores *blobs.Stores, apply func(catalogue.Statement) error) error {
+// read passes the statements of the piece to apply, in their order, without those of some locks.
+func (p piece) read(ctx context.Context, stores *blobs.Stores, without []placement.Lock, apply func(catalogue.Statement) error) error {
 	list, err := p.Files.open(ctx, stores)
 	if err != nil {
 		return err
@@ -142,9 +181,12 @@ func (p piece) read(ctx context.Context, stores *blobs.Stores, apply func(catalo
 	}
 	var decoders []*json.Decoder
 	for _, f := range files {
+		if slices.Contains(without, f.Lock) {
+			continue
+		}
 		zipped, err := f.open(ctx, stores)
 		if err != nil {
-			return err
+			return fmt.Errorf("the file for %s, in %v: %w", bucketsOf(f.Lock), f.Segments[0].blob().Stores(), err)
 		}
 		defer zipped.Close()
 		text, err := gzip.NewReader(zipped)
@@ -153,32 +195,32 @@ func (p piece) read(ctx context.Context, stores *blobs.Stores, apply func(catalo
 		}
 		decoders = append(decoders, json.NewDecoder(text))
 	}
-	return merge(decoders, p.Statements, apply)
+	return merge(decoders, apply)
 }
 
-// merge passes count statements of several files to apply, in the order of their positions.
-func merge(files []*json.Decoder, count int, apply func(catalogue.Statement) error) error {
-	next := make([]line, len(files)) // position 0 after the end of a file
-	advance := func(i int) error {
-		next[i] = line{}
-		if err := files[i].Decode(&next[i]); !errors.Is(err, io.EOF) {
+// merge passes the statements of several files to apply, in the order of their positions.
+func merge(files []*json.Decoder, apply func(catalogue.Statement) error) error {
+	next := make([]line, len(files)) // position 0 if the next line was not read yet, or if there is none
+	for {
+		var first *line
+		for i := range next {
+			if next[i].Position == 0 {
+				if err := files[i].Decode(&next[i]); errors.Is(err, io.EOF) {
+					continue
+				} else if err != nil {
+					return err
+				}
+			}
+			if first == nil || next[i].Position < first.Position {
+				first = &next[i]
+			}
+		}
+		if first == nil {
+			return nil
+		}
+		if err := apply(first.Statement); err != nil {
 			return err
 		}
-		return nil
+		*first = line{}
 	}
-	for i := range files {
-		if err := advance(i); err != nil {
-			return err
-		}
-	}
-	for position := 1; position <= count; position++ {
-		i := slices.IndexFunc(next, func(l line) bool { return l.Position == position })
-		if i < 0 {
-			return fmt.Errorf("statement %d of %d is missing", position, count)
-		}
-		if err := errors.Join(apply(next[i].Statement), advance(i)); err != nil {
-			return err
-		}
-	}
-	return nil
 }

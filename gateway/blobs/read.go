@@ -18,6 +18,9 @@ const (
 	// firstPatience and nextPatience are the longest waits for the first chunk, and for each later one.
 	firstPatience = 20 * time.Second
 	nextPatience  = 2 * time.Second
+	// chunkTime is the time that a chunk may take on average. A stream that falls behind by nextPatience
+	// is left for another one.
+	chunkTime = 100 * time.Millisecond
 )
 
 // Index describes blobs, and takes note of damaged ones.
@@ -152,7 +155,8 @@ type stream struct {
 	holder holder
 	cancel context.CancelFunc
 	body   io.ReadCloser
-	plain  []byte // last chunk that was read
+	behind time.Duration // time by which the last chunks have exceeded chunkTime
+	plain  []byte        // last chunk that was read
 }
 
 // hedge returns the stream of the first store that delivers a good chunk. It asks the next store when
@@ -215,8 +219,11 @@ func (s *stream) next() error {
 	if s.chunk == s.end {
 		return io.EOF
 	}
-	defer s.watch(nextPatience).Stop()
-	return s.readChunk()
+	defer s.watch(nextPatience - s.behind).Stop()
+	begin := time.Now()
+	err := s.readChunk()
+	s.behind = max(s.behind+time.Since(begin)-chunkTime, 0)
+	return err
 }
 
 func (s *stream) readChunk() (err error) {

@@ -15,7 +15,7 @@ import (
 //
 // An active store that does not answer may come back, so its copy still counts. verified is then false.
 func (s *Stores) Repair(ctx context.Context, b catalogue.Blob) (copies []catalogue.Copy, verified bool, err error) {
-	if !s.CanMeet(b.Rule) {
+	if !s.CanMeet(b.Rule.Quorum()) {
 		return nil, false, catalogue.ErrNoPlace
 	}
 	data, release, err := s.pool.acquire(ctx, "", b.Size)
@@ -31,6 +31,9 @@ func (s *Stores) Repair(ctx context.Context, b catalogue.Blob) (copies []catalog
 			continue
 		}
 		err := h.load(ctx, b, data)
+		if err != nil && ctx.Err() == nil {
+			s.log.Warn("a repair found no good copy in a store", "store", h.Name, "name", h.name, "error", err)
+		}
 		if loaded = err == nil; !errors.Is(err, provider.ErrDamaged) {
 			b.Copies, verified = append(b.Copies, h.copy), verified && loaded
 		}
@@ -39,6 +42,12 @@ func (s *Stores) Repair(ctx context.Context, b catalogue.Blob) (copies []catalog
 		return nil, false, ErrNoCopy
 	}
 	copies, err = s.spread(ctx, Objects, b, b.Rule, data)
+	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
+	isDraining := slices.ContainsFunc(holders, func(h holder) bool { return !h.Active })
+	fewer, least := b.Rule, max(b.Rule.Quorum().Class.Copies, len(b.Copies)+1)
+	for fewer.Class.Copies--; errors.Is(err, ErrTooFew) && !isDraining && fewer.Class.Copies >= least; fewer.Class.Copies-- {
+		copies, err = s.spread(ctx, Objects, b, fewer, data)
+	}
 	return copies, verified, err
 }
 

@@ -30,7 +30,7 @@ func (c *call) annotate(edit func(*catalogue.Meta) error) error {
 // annotations returns the Meta of the version that the call is about.
 func (c *call) annotations() (catalogue.Meta, error) {
 	o, err := c.Catalogue.Object(c.ctx, c.bucket.ID, c.key, c.version)
-	return o.Meta, orElse(err, o.Marker, s3err.ErrMethodNotAllowed)
+	return o.Meta, failIf(err, o.Marker, s3err.ErrMethodNotAllowed)
 }
 
 func (o *operations) GetObjectTagging(ctx context.Context, name, key, version string) (_ map[string]string, err error) {
@@ -65,7 +65,7 @@ func (o *operations) GetObjectLockConfiguration(ctx context.Context, name string
 	if isAskedFor(ctx, "object-lock") {
 		s, err = o.settings(ctx, "GetBucketObjectLockConfiguration", name)
 	}
-	if err := orElse(err, s.Locking == nil, s3err.ErrObjectLockConfigurationNotFound); err != nil {
+	if err := failIf(err, s.Locking == nil, s3err.ErrObjectLockConfigurationNotFound); err != nil {
 		return nil, err
 	}
 	config := auth.BucketLockConfig{Enabled: true}
@@ -83,7 +83,7 @@ func (o *operations) PutObjectLockConfiguration(ctx context.Context, name string
 		if d := config.DefaultRetention; d != nil {
 			b.Locking = &catalogue.Locking{Mode: string(d.Mode), Days: aws.ToInt32(d.Days), Years: aws.ToInt32(d.Years)}
 		}
-		return orElse(err, b.Versioning != catalogue.Enabled, s3err.ErrObjectLockConfigurationNotAllowed)
+		return failIf(err, b.Versioning != catalogue.Enabled, s3err.ErrObjectLockConfigurationNotAllowed)
 	})
 }
 
@@ -92,7 +92,7 @@ func (o *operations) enterLock(ctx context.Context, action access.Action, name, 
 	c, err := o.enterObject(ctx, action, name, key, version)
 	if err == nil && c.bucket.Locking == nil {
 		_, err = c.annotations() // a missing object is the more useful answer
-		err = orElse(err, true, s3err.ErrMissingObjectLockConfiguration)
+		err = failIf(err, true, s3err.ErrMissingObjectLockConfiguration)
 	}
 	return c, err
 }
@@ -113,7 +113,7 @@ func (o *operations) GetObjectRetention(ctx context.Context, name, key, version 
 		return nil, err
 	}
 	m, err := c.annotations()
-	if err := orElse(err, m.Retention.Mode == "", s3err.ErrNoSuchObjectLockConfiguration); err != nil {
+	if err := failIf(err, m.Retention.Mode == "", s3err.ErrNoSuchObjectLockConfiguration); err != nil {
 		return nil, err
 	}
 	return json.Marshal(types.ObjectLockRetention{Mode: types.ObjectLockRetentionMode(m.Retention.Mode), RetainUntilDate: &m.Retention.Until})
@@ -157,7 +157,7 @@ func (o *operations) GetObjectLegalHold(ctx context.Context, name, key, version 
 		return nil, err
 	}
 	m, err := c.annotations()
-	return m.Hold, orElse(err, m.Hold == nil, s3err.ErrNoSuchObjectLockConfiguration)
+	return m.Hold, failIf(err, m.Hold == nil, s3err.ErrNoSuchObjectLockConfiguration)
 }
 
 func (o *operations) PutObjectLegalHold(ctx context.Context, name, key, version string, on bool) (err error) {

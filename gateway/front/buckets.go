@@ -3,6 +3,7 @@ package front
 import (
 	"context"
 	"errors"
+	"maps"
 	"strings"
 	"time"
 
@@ -28,7 +29,7 @@ func (o *operations) CreateBucket(ctx context.Context, in *s3.CreateBucketInput,
 	if err != nil {
 		return err
 	}
-	// The catalogue decides. This look only spares the Nexus cluster a key that is never used.
+	// The transaction checks this again. Checking first avoids an unused key in the Nexus cluster.
 	switch was, err := o.Catalogue.Bucket(o.ctx, b.Name); {
 	case err == nil && was.Tenant == b.Tenant:
 		return s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, b.Name)
@@ -63,6 +64,11 @@ func (c *call) newBucket(in *s3.CreateBucketInput) (b catalogue.Bucket, err erro
 	if b.Rule.Lock != c.caller.Rule.Lock && !c.canNarrowTo(b.Rule.Lock) {
 		return b, badRequest("InvalidTag", "Each country of region_lock must have a store, and be one that the caller may use.")
 	}
+	if b.Rule.Lock != "" { // so that the owner can see it
+		tags := map[string]string{"region_lock": strings.ReplaceAll(string(b.Rule.Lock), ",", "+")}
+		maps.Copy(tags, b.Tags)
+		b.Tags = tags
+	}
 	return b, c.checkHeaders()
 }
 
@@ -94,8 +100,15 @@ func (c *call) canNarrowTo(lock placement.Lock) bool {
 	return true
 }
 
+// deleteKey deletes the key of a bucket that does not exist, once a restore would not bring it back.
 func (o *operations) deleteKey(b catalogue.Bucket) {
-	if err := o.Secrets.DeleteBucketKey(o.ctx, b.Name, b.ID); err != nil {
+	ctx, cancel := context.WithTimeout(o.ctx, 10*time.Second)
+	defer cancel()
+	err := o.SaveCatalogue(ctx)
+	if err == nil {
+		err = o.Secrets.DeleteBucketKey(ctx, b.Name, b.ID)
+	}
+	if err != nil {
 		o.Log.Warn("an unused key stays in the Nexus cluster", "error", err)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/versity/versitygw/s3response"
 
 	"github.com/spike-ha/spike-ha/gateway/catalogue"
+	"github.com/spike-ha/spike-ha/placement"
 )
 
 // original is the object that a copy reads.
@@ -32,6 +33,9 @@ func (c *call) original(source *string, when backend.PreConditions) (o original,
 	}
 	if owner := c.header("x-amz-source-expected-bucket-owner"); owner != "" && owner != o.from.bucket.Tenant {
 		return o, errDenied
+	}
+	if both, err := placement.Common(o.from.bucket.Rule.Lock, c.bucket.Rule.Lock); err != nil || both != c.bucket.Rule.Lock {
+		return o, denied("The target bucket allows countries that the region lock of the source does not.")
 	}
 	if o.Object, err = o.from.object(when); err != nil && toS3(err).StatusCode() == http.StatusNotModified {
 		err = s3err.GetAPIError(s3err.ErrPreconditionFailed)
@@ -64,7 +68,7 @@ func (c *call) share(o original) (s stored, err error) {
 	return s, err
 }
 
-// CopyObject copies an object. It moves bytes only for another lock, class or checksum.
+// CopyObject copies an object. It moves bytes only for another region lock, class or checksum.
 func (o *operations) CopyObject(ctx context.Context, in s3response.CopyObjectInput) (r s3response.CopyObjectOutput, err error) {
 	defer o.translate(&err)
 	c, err := o.enterObject(ctx, "PutObject", *in.Bucket, *in.Key, "")
@@ -101,7 +105,7 @@ func (o *operations) CopyObject(ctx context.Context, in s3response.CopyObjectInp
 	return r, nil
 }
 
-// metaOfCopy takes from the original what the request does not replace. Locks are never copied.
+// metaOfCopy takes from the original what the request does not replace, except object locks.
 func (c *call) metaOfCopy(in s3response.CopyObjectInput, source original) (catalogue.Meta, error) {
 	meta, err := c.newMeta(in.Metadata, in.Tagging)
 	if err != nil {

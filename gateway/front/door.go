@@ -139,7 +139,9 @@ func (c *call) authorise(action access.Action) error {
 	if err := c.record(c.request, r, allowed, !action.IsRead()); err != nil {
 		return err
 	}
-	if !allowed {
+	if !allowed && by != "" {
+		return s3err.GetExplicitDenyAccessErr(r.Caller, r.Op, auth.ResourceArnPrefix+strings.TrimSuffix(r.Path, "/"), "a resource-based policy")
+	} else if !allowed {
 		return errDenied
 	}
 	c.port.ConnState(c.request.Conn(), http.StateActive)

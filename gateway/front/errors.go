@@ -25,6 +25,10 @@ func badRequest(code, message string) s3err.APIError {
 	return s3err.APIError{Code: code, Description: message, HTTPStatusCode: http.StatusBadRequest}
 }
 
+func denied(why string) s3err.APIError {
+	return s3err.APIError{Code: "AccessDenied", Description: why, HTTPStatusCode: http.StatusForbidden}
+}
+
 // slowDown is the answer after which all clients retry.
 func slowDown(why string) s3err.APIError {
 	return s3err.APIError{Code: "SlowDown", Description: why + " Nothing was changed.", HTTPStatusCode: http.StatusServiceUnavailable}
@@ -58,7 +62,7 @@ var answers = []struct {
 	{access.ErrToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
 	{access.ErrExpired, badRequest("ExpiredToken", "The session has ended; get new credentials.")},
 	{secrets.ErrStale, errNexus},
-	{secrets.ErrRevoked, s3err.APIError{Code: "AccessDenied", Description: "An operator has revoked the key of this bucket.", HTTPStatusCode: http.StatusForbidden}},
+	{secrets.ErrRevoked, denied("The key of this bucket was deleted or replaced in the Nexus cluster.")},
 }
 
 func toS3(err error) s3err.S3Error {

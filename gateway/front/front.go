@@ -56,6 +56,7 @@ type Config struct {
 	Secrets         Secrets
 	Catalogue       *catalogue.Catalogue
 	Stores          *blobs.Stores
+	SaveCatalogue   func(context.Context) error // returns nil once the backup has all changes
 	Recorder        *access.Recorder
 	Log             *slog.Logger
 }
@@ -105,10 +106,11 @@ func Listen(c Config) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("--listen: %w", err)
 	}
-	o.port = gate.New(impatientListener{l}, gate.Config{Places: gate.Limits{All: maxConnections, Each: maxConnections}, Logger: c.Log})
+	o.port = gate.New(listener{l}, gate.Config{Places: gate.Limits{All: maxConnections, Each: maxConnections}, Logger: c.Log})
 	o.ctx, s.abandon = context.WithCancel(context.Background())
 	s.http = serverOf(library)
 	s.http.ReadTimeout, s.http.IdleTimeout = clientPatience, 5*time.Minute
+	s.http.DisablePreParseMultipartForm = true // it would read megabytes before guard sees the request
 	s.http.ConnState = func(c net.Conn, state fasthttp.ConnState) {
 		if state == fasthttp.StateIdle {
 			o.port.ConnState(c, http.StateIdle)

@@ -1,9 +1,6 @@
 package front
 
 import (
-	"errors"
-	"io"
-	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -63,10 +60,17 @@ func refuse(ctx fiber.Ctx, refusal s3err.S3Error) error {
 	return ctx.Status(refusal.StatusCode()).Send(refusal.XMLBody(utils.EnsureRequestIDs(ctx)))
 }
 
-// admit reserves memory for a body that the library reads as a whole.
+// admit refuses what the library would misread, and reserves memory for a body that it reads as a whole.
 func (s *Server) admit(r *fasthttp.RequestCtx) (release func(), refusal s3err.S3Error) {
 	path, _ := url.PathUnescape(string(r.URI().PathOriginal())) // the library refuses a wrong one
 	_, key, _ := strings.Cut(strings.Trim(path, "/"), "/")
+	target := "object"
+	if key == "" {
+		target = "bucket"
+	}
+	if name := unknownParameter(r, target); name != "" {
+		return nil, s3err.GetNotImplementedErr(escape(name), "")
+	}
 	isStreamed := r.IsPut() && key != "" && len(r.Request.Header.Peek("X-Amz-Copy-Source")) == 0 &&
 		!slices.ContainsFunc([]string{"tagging", "retention", "legal-hold", "acl"}, r.QueryArgs().Has)
 	size, limit, budget := int64(r.Request.Header.ContentLength()), int64(maxDocument), s.documents
@@ -84,37 +88,4 @@ func (s *Server) admit(r *fasthttp.RequestCtx) (release func(), refusal s3err.S3
 		return nil, s3err.GetAPIError(s3err.ErrSlowDown)
 	}
 	return func() { budget.Release(size) }, nil
-}
-
-// arriving is a streamed body. It may take any time, as long as bytes arrive.
-type arriving struct {
-	io.Reader
-	conn net.Conn
-}
-
-func (a arriving) Read(p []byte) (int, error) {
-	_ = a.conn.SetReadDeadline(time.Now().Add(clientPatience)) // if it fails, so does the read
-	n, err := a.Reader.Read(p)
-	if _, known := errors.AsType[s3err.S3Error](err); err != nil && err != io.EOF && !known {
-		err = s3err.GetAPIError(s3err.ErrIncompleteBody)
-	}
-	return n, err
-}
-
-// impatientListener accepts connections that end when the client takes no bytes for a while.
-type impatientListener struct{ net.Listener }
-
-func (l impatientListener) Accept() (net.Conn, error) {
-	c, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
-	}
-	return impatientConn{c}, nil
-}
-
-type impatientConn struct{ net.Conn }
-
-func (c impatientConn) Write(p []byte) (int, error) {
-	_ = c.SetWriteDeadline(time.Now().Add(4 * clientPatience)) // if it fails, so does the write
-	return c.Conn.Write(p)
 }

@@ -60,7 +60,7 @@ func (o *operations) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Inpu
 	page, err := o.Catalogue.List(o.ctx, c.bucket.ID, catalogue.Query{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxKeys),
 		After: catalogue.Marker{Key: max(after, *in.StartAfter)}})
 	r = s3response.ListObjectsV2Result{Name: in.Bucket, MaxKeys: in.MaxKeys, EncodingType: c.encoding(),
-		Prefix: new(c.encode(*in.Prefix)), Delimiter: given(c.encode(*in.Delimiter)), StartAfter: given(c.encode(*in.StartAfter)),
+		Prefix: given(c.encode(*in.Prefix)), Delimiter: given(c.encode(*in.Delimiter)), StartAfter: given(c.encode(*in.StartAfter)),
 		ContinuationToken: given(*in.ContinuationToken), NextContinuationToken: given(escape(page.Next.Key)), IsTruncated: new(page.Next.Key != ""),
 		KeyCount: new(int32(len(page.Entries) + len(page.Prefixes))), CommonPrefixes: c.commonPrefixes(page.Prefixes)}
 	for _, object := range page.Entries {
@@ -83,7 +83,7 @@ func (o *operations) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (
 	page, err := o.Catalogue.List(o.ctx, c.bucket.ID, catalogue.Query{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxKeys),
 		After: catalogue.Marker{Key: *in.Marker}})
 	r = s3response.ListObjectsResult{Name: in.Bucket, MaxKeys: in.MaxKeys, EncodingType: c.encoding(),
-		Prefix: in.Prefix, Delimiter: given(c.encode(*in.Delimiter)), Marker: new(c.encode(*in.Marker)),
+		Prefix: given(*in.Prefix), Delimiter: given(c.encode(*in.Delimiter)), Marker: given(c.encode(*in.Marker)),
 		NextMarker: given(c.encode(page.Next.Key)), IsTruncated: new(page.Next.Key != ""), CommonPrefixes: c.commonPrefixes(page.Prefixes)}
 	for _, object := range page.Entries {
 		r.Contents = append(r.Contents, c.entry(object))

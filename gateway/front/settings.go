@@ -38,9 +38,9 @@ func (o *operations) configure(ctx context.Context, action access.Action, name s
 	return o.Catalogue.Configure(o.ctx, c.bucket.ID, edit)
 }
 
-// orElse returns err, or else the given error of S3 if a setting is missing.
-func orElse(err error, missing bool, code s3err.ErrorCode) error {
-	if err == nil && missing {
+// failIf returns err, or else the given error of S3 if the condition holds.
+func failIf(err error, condition bool, code s3err.ErrorCode) error {
+	if err == nil && condition {
 		return s3err.GetAPIError(code)
 	}
 	return err
@@ -81,7 +81,7 @@ func (o *operations) PutBucketVersioning(ctx context.Context, name string, statu
 // GetBucketPolicy is also what the library asks first for an unsigned request, which thereby ends.
 func (o *operations) GetBucketPolicy(ctx context.Context, name string) ([]byte, error) {
 	s, err := o.settings(ctx, "GetBucketPolicy", name)
-	return []byte(s.Policy), orElse(err, s.Policy == "", s3err.ErrNoSuchBucketPolicy)
+	return []byte(s.Policy), failIf(err, s.Policy == "", s3err.ErrNoSuchBucketPolicy)
 }
 
 func (o *operations) PutBucketPolicy(ctx context.Context, name string, policy []byte) error {
@@ -100,7 +100,7 @@ func (o *operations) DeleteBucketPolicy(ctx context.Context, name string) error 
 
 func (o *operations) GetBucketTagging(ctx context.Context, name string) (map[string]string, error) {
 	s, err := o.settings(ctx, "GetBucketTagging", name)
-	return s.Tags, orElse(err, len(s.Tags) == 0, s3err.ErrBucketTaggingNotFound)
+	return s.Tags, failIf(err, len(s.Tags) == 0, s3err.ErrBucketTaggingNotFound)
 }
 
 func (o *operations) PutBucketTagging(ctx context.Context, name string, tags map[string]string) error {
@@ -127,7 +127,7 @@ func (o *operations) GetBucketCors(ctx context.Context, name string) (_ []byte, 
 	if err != nil {
 		return nil, err
 	}
-	return []byte(b.CORS), orElse(nil, b.CORS == "", s3err.ErrNoSuchCORSConfiguration)
+	return []byte(b.CORS), failIf(nil, b.CORS == "", s3err.ErrNoSuchCORSConfiguration)
 }
 
 func (o *operations) PutBucketCors(ctx context.Context, name string, rules []byte) error {
@@ -147,7 +147,7 @@ func (o *operations) DeleteBucketCors(ctx context.Context, name string) error {
 // GetBucketOwnershipControls returns a setting without effect: every object belongs to its bucket's owner.
 func (o *operations) GetBucketOwnershipControls(ctx context.Context, name string) (types.ObjectOwnership, error) {
 	s, err := o.settings(ctx, "GetBucketOwnershipControls", name)
-	return types.ObjectOwnership(s.Ownership), orElse(err, s.Ownership == "", s3err.ErrOwnershipControlsNotFound)
+	return types.ObjectOwnership(s.Ownership), failIf(err, s.Ownership == "", s3err.ErrOwnershipControlsNotFound)
 }
 
 func (o *operations) PutBucketOwnershipControls(ctx context.Context, name string, ownership types.ObjectOwnership) error {

@@ -3,7 +3,6 @@ package front
 import (
 	"cmp"
 	"context"
-	"io"
 	"strconv"
 	"time"
 
@@ -66,7 +65,10 @@ func (o *operations) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ 
 		return nil, err
 	}
 	sent, kept := announced(in, in.ChecksumAlgorithm), u.Meta.Checksum
-	body := io.Reader(arriving{in.Body, c.request.Conn()})
+	body, size, err := c.content(in.Body, *in.ContentLength)
+	if err != nil {
+		return nil, err
+	}
 	var own *utils.HashReader // for a checksum that only this part has
 	switch {
 	case sent.Algorithm == kept.Algorithm || sent.Algorithm == "" && kept.Type != composite:
@@ -79,7 +81,7 @@ func (o *operations) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ 
 		}
 		body = own
 	}
-	s, err := c.store(body, *in.ContentLength, u.Meta.Class, kept)
+	s, err := c.store(body, size, u.Meta.Class, kept)
 	if err != nil {
 		return nil, err
 	}

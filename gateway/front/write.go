@@ -30,7 +30,7 @@ const (
 	maxDeletions = 1000
 )
 
-// newMeta reads what a request says about a new object. Tags and locks need rights of their own.
+// newMeta reads what a request says about a new object. Tags and object locks need rights of their own.
 func (c *call) newMeta(user map[string]string, tagging *string) (m catalogue.Meta, err error) {
 	if len(c.key) > maxKey {
 		return m, s3err.GetKeyTooLongErr(int64(len(c.key)), maxKey)
@@ -51,7 +51,7 @@ func (c *call) newMeta(user map[string]string, tagging *string) (m catalogue.Met
 		return m, err
 	}
 	if m.Tags, err = backend.ParseObjectTags(aws.ToString(tagging)); len(m.Tags) > 0 {
-		err = orElse(c.authorise("PutObjectTagging"), len(m.Tags) > maxTags, s3err.ErrObjectTaggingLimited)
+		err = failIf(c.authorise("PutObjectTagging"), len(m.Tags) > maxTags, s3err.ErrObjectTaggingLimited)
 	}
 	if err == nil {
 		err = c.readLocks(&m)
@@ -115,7 +115,7 @@ func (c *call) bucketKey() (blobs.Key, error) {
 	return c.Secrets.BucketKey(c.ctx, c.bucket.Name, c.bucket.ID)
 }
 
-// store sends a body to the stores, under the lock of the call's bucket. The caller must then commit
+// store sends a body to the stores, under the region lock of the call's bucket. The caller must then commit
 // it, and pass the result to settle.
 func (c *call) store(body io.Reader, size int64, class string, want catalogue.Checksum) (s stored, err error) {
 	if size < 0 || size > maxObject {
@@ -175,7 +175,11 @@ func (o *operations) PutObject(ctx context.Context, in s3response.PutObjectInput
 	if err != nil {
 		return r, err
 	}
-	s, err := c.store(arriving{in.Body, c.request.Conn()}, *in.ContentLength, meta.Class, announced(&in, in.ChecksumAlgorithm))
+	body, size, err := c.content(in.Body, *in.ContentLength)
+	if err != nil {
+		return r, err
+	}
+	s, err := c.store(body, size, meta.Class, announced(&in, in.ChecksumAlgorithm))
 	if err != nil {
 		return r, err
 	}

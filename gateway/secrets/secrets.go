@@ -145,7 +145,11 @@ func (s *Source) update(ctx context.Context, into *settings, path string) error 
 	case kind == "keys":
 		err = set(into.keys, rest, fields, parseAccessKey)
 	case kind == "workloads":
-		err = set(into.workloads, rest, fields, parseWorkload)
+		if err = set(into.workloads, rest, fields, parseWorkload); err != nil {
+			// A mistyped grant gives nothing. Without an entry, a wider grant would apply instead.
+			invalid, _ := parseWorkload(fields)
+			into.workloads[rest] = workload{id: invalid.id}
+		}
 	case kind == "buckets":
 		err = set(into.buckets, rest, fields, parseBucketKey)
 	case name == "sessions":
@@ -154,8 +158,8 @@ func (s *Source) update(ctx context.Context, into *settings, path string) error 
 		}
 	}
 	if delete(into.invalid, path); err != nil {
-		s.log.Warn("a secret is not valid, and is ignored", "path", path, "reason", err)
-		into.invalid[path] = fmt.Sprintf("the secret %s is ignored: %v", path, err)
+		s.log.Warn("a secret is not valid, and gives nothing", "path", path, "reason", err)
+		into.invalid[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
 	}
 	return nil
 }

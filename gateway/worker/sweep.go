@@ -68,7 +68,8 @@ func (w *Worker) Sweep(ctx context.Context, now time.Time) error {
 // sweep deletes the stray copies in one folder of a store that were made before a time.
 func (w *Worker) sweep(ctx context.Context, m blobs.Member, folder blobs.Folder, before time.Time) error {
 	prefix := w.Stores.Prefix(folder)
-	for after := prefix; w.Stores.Members()[m.Name].Store == m.Store; { // its secret may be revoked meanwhile
+	// A store that is drained keeps its copies, because an earlier head of the backup names them.
+	for after := prefix; m.Active && w.Stores.Members()[m.Name] == m; {
 		names, err := m.List(ctx, prefix, after)
 		if err != nil || len(names) == 0 {
 			return err
@@ -79,7 +80,7 @@ func (w *Worker) sweep(ctx context.Context, m blobs.Member, folder blobs.Folder,
 			err = w.Backup.Save(ctx)
 		}
 		for _, name := range stray {
-			if err == nil {
+			if err == nil && w.Stores.Members()[m.Name] == m {
 				err = m.Delete(ctx, name)
 			}
 		}

@@ -88,14 +88,16 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 		for _, b := range due {
 			go func() { results <- w.repair(ctx, budget, b) }()
 		}
-		var failures []error
+		repaired := 0
 		for range due {
-			if err := <-results; err != nil {
-				failures = append(failures, err)
+			if err := <-results; err == nil {
+				repaired++
+			} else if ctx.Err() == nil {
+				w.Log.Warn("repairing a blob failed; retrying later", "error", err)
 			}
 		}
-		if len(failures) == len(due) {
-			return failures[0]
+		if repaired == 0 {
+			return nil
 		}
 	}
 }
