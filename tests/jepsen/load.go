@@ -57,6 +57,9 @@ func (r *run) load(ctx context.Context) (*loading, error) {
 	if l.workloads, err = workload.Find(names...); err != nil {
 		return nil, err
 	}
+	// All processes begin together. Under their load, making the others' clients takes up to a minute.
+	ready := make(chan struct{})
+	defer close(ready)
 	for _, w := range l.workloads {
 		if w.Setup != nil {
 			p := &workload.Process{Client: r.target.Operator, Recorder: r.recorder, Workload: w.Name, Peer: history.Anybody}
@@ -77,6 +80,7 @@ func (r *run) load(ctx context.Context) (*loading, error) {
 					return nil, err
 				}
 				l.wait.Go(func() {
+					<-ready
 					for running.Err() == nil {
 						step(ctx) // an operation in flight at the end is still finished
 						select {

@@ -177,10 +177,17 @@ func (s *suite) each(ctx context.Context, names []string) {
 		if ctx.Err() != nil {
 			break
 		}
+		alone := slices.ContainsFunc(nemesis.All(), func(n nemesis.Nemesis) bool { return n.Name == name && n.Alone })
+		if alone {
+			wait.Wait()
+		}
 		wait.Go(func() {
 			s.run(ctx, name, s.seed+uint64(i))
 			<-places
 		})
+		if alone {
+			wait.Wait()
+		}
 	}
 	wait.Wait()
 }

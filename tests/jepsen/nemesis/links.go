@@ -14,7 +14,7 @@ import (
 // addresses.
 func links() []Nemesis {
 	return []Nemesis{
-		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Hold: 6 * time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Alone: true, Hold: 6 * time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
 			all := pairs(t.peers(), t.peers())
 			for _, p := range all {
 				t.Links.Slow(p[0], p[1], 75*time.Millisecond, 50*time.Millisecond)

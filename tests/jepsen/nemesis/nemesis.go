@@ -91,6 +91,9 @@ type Nemesis struct {
 	Prepare func(*harness.Options)
 	// Privileged means that the nemesis needs root.
 	Privileged bool
+	// Alone means that no other run may share the machine. The suite delays packets itself, so a busy
+	// machine makes the fault worse than any that the cluster has to bear.
+	Alone bool
 	// Workloads are the only workloads that are possible during the fault. nil means all usual
 	// ones.
 	Workloads []string
