@@ -40,7 +40,7 @@ LATER = $(call named,tests/slow tests/long)
 # compiler writes at the same time, and a peer then says rightly that its disk hangs.
 MEMORY := $(shell d=/dev/shm; [ "$$(df --output=avail -k $$d 2>/dev/null | tail -n 1)" -gt 4000000 ] 2>/dev/null && \
 	! grep -q " $$d .*noexec" /proc/mounts && echo $$d)
-test test-all test-long test-packages test-programs test-gateway test-clients: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
+test test-all test-long test-packages test-programs test-gateway: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
 # Compiling takes as long as testing: everything here is compiled once, with the race detector.
 test: ## the tests, with the race detector; 8 minutes at most the first time
 	@$(MAKE) --no-print-directory --keep-going test-packages test-programs
