@@ -190,16 +190,17 @@ func TestStates(t *testing.T) {
 
 // followedBy names the tests that follow a hint without the command "follow".
 var followedBy = map[string]string{
-	"audit verify":      "TestNewCluster",                // with an edited log
-	"cluster members":   "TestNewCluster",                // its outcome cannot be made unknown on purpose
-	"cluster transfer":  "TestNewCluster",                // a leader without keys hands over within seconds
-	"dev":               "TestDev",                       // runs the commands where they are advised
-	"key rekey":         "TestRekeyCrashesAnywhere",      // leaves a pending set, and runs the command again
-	"secret transact":   "TestCluster",                   // prints its help
-	"snapshot probe":    "TestProbe",                     // for stores that refuse requests
-	"snapshot prune":    "TestCareWithAStoreThatRefuses", // where the peers may not prune
-	"snapshot restore":  "TestRestoreLive",               // with the code of the plan; for archives, TestREADME
-	"snapshot schedule": "TestArchive",                   // a test cannot keep a drill running on purpose
+	"audit verify":        "TestNewCluster",                // with an edited log
+	"cluster members":     "TestNewCluster",                // its outcome cannot be made unknown on purpose
+	"cluster transfer":    "TestNewCluster",                // a leader without keys hands over within seconds
+	"dev":                 "TestDev",                       // runs the commands where they are advised
+	"key rekey":           "TestRekeyCrashesAnywhere",      // leaves a pending set, and runs the command again
+	"secret transact":     "TestCluster",                   // prints its help
+	"snapshot probe":      "TestProbe",                     // for stores that refuse requests
+	"object store status": "TestDev",                       // after a drain that was cancelled
+	"snapshot prune":      "TestCareWithAStoreThatRefuses", // where the peers may not prune
+	"snapshot restore":    "TestRestoreLive",               // with the code of the plan; for archives, TestREADME
+	"snapshot schedule":   "TestArchive",                   // a test cannot keep a drill running on purpose
 }
 
 // A test runs each command that a message advises, in a state that shows the advice.
