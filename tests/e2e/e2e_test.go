@@ -103,6 +103,9 @@ func TestKeepersDownDuringARestart(t *testing.T) {
 		return nil
 	})
 	only := c.client(superuser, sealed)
+	if _, err := only.Status(ctx); err != nil { // connects, so that the handshake is not part of the second below
+		t.Fatal(err)
+	}
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	if _, _, err := only.Get(short, "a/b", 0); secret.CodeOf(err) != secret.CodeSealed {
