@@ -104,7 +104,7 @@ func run(dir string, env []string, hosts []net.IP) (*Server, error) {
 	return nil, err
 }
 
-// Close ends the server.
+// Close ends the server. It may be called again.
 func (s *Server) Close() { s.stop() }
 
 func (s *Server) start(path, dir, cert, key string, env []string) error {
@@ -124,10 +124,10 @@ func (s *Server) start(path, dir, cert, key string, env []string) error {
 	}
 	spawner := process.NewSpawner() // ends the server with this process, even after a crash
 	child := &process.Child{Name: program, Binary: cmd.Path, Args: cmd.Args[1:], Env: append(cmd.Env, env...), LogFile: filepath.Join(dir, "log"), Spawner: spawner}
-	s.stop = func() {
+	s.stop = sync.OnceFunc(func() {
 		_ = child.Kill() // an error means that the server has ended already
 		spawner.Close()
-	}
+	})
 	if err := child.Start(); err != nil {
 		spawner.Close()
 		return err
