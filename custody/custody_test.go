@@ -135,6 +135,7 @@ func TestLearnersNeedKeysForAVote(t *testing.T) {
 		t.Fatal(err)
 	}
 	set := keys.ShareSet.ID
+	p.stop() // so only the other members can have keys
 	for name, c := range map[string]struct {
 		learner, other custody.Holder
 		allowed        bool

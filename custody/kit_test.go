@@ -3,6 +3,7 @@ package custody_test
 import (
 	"bytes"
 	"context"
+	"encoding/hex"
 	"errors"
 	"log/slog"
 	"sync"
@@ -116,7 +117,11 @@ func (p *peer) eventually(what string, is func() bool) {
 
 // Holders implements custody.Members. It returns this peer and the members that the test sets.
 func (p *peer) Holders() []custody.Holder {
-	return append([]custody.Holder{{ID: "nexus-1", Votes: true, Serves: !p.door.Sealed()}}, p.members...)
+	self := custody.Holder{ID: "nexus-1", Votes: true, Serves: !p.door.Sealed()}
+	if set, ok := p.seal.ShareSetInUse(); ok {
+		self.ShareSet = hex.EncodeToString(set[:])
+	}
+	return append([]custody.Holder{self}, p.members...)
 }
 
 // lose restarts every Keeper, so that all lose their shares.
@@ -156,6 +161,8 @@ func (l *log) Leads() bool                              { return true }
 type door struct {
 	machine *fsm.Machine
 	open    atomic.Bool
+	// beforeArchiving, if set, runs when the peer has decided to archive keys.
+	beforeArchiving atomic.Pointer[func()]
 }
 
 func (d *door) Open() error {
@@ -168,7 +175,10 @@ func (d *door) Open() error {
 
 func (d *door) Close()       { d.open.Store(false) }
 func (d *door) Sealed() bool { return !d.open.Load() }
-func (d *door) OfOwnAccord(_, _, _, _ string, act func() error) error {
+func (d *door) OfOwnAccord(_, op, _, _ string, act func() error) error {
+	if before := d.beforeArchiving.Load(); before != nil && op == "key.archive" {
+		(*before)()
+	}
 	return act()
 }
 

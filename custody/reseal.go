@@ -30,8 +30,9 @@ const (
 var errNotLeading = errors.New("this peer does not lead any more")
 
 // reseal finds all records under a retired data key and encrypts them again under the current one.
-// When there are none left, it archives the retired keys. No new such record can appear, because
-// each write names the key that it uses, and the state machine refuses a retired one.
+// When there are none left, it archives the retired keys. No write can add such a record: it names
+// the key that it uses, and the state machine refuses a retired one. A restore can, so the keys are
+// archived only in the generation that was searched.
 func (c *Custody) reseal() error {
 	retired, err := c.seal.RetiredEpochs(seal.Data)
 	if err != nil || len(retired) == 0 {
@@ -79,8 +80,9 @@ func (c *Custody) reseal() error {
 		ids = append(ids, hex.EncodeToString(id))
 	}
 	failpoint.Hit(failpoint.NodeArchiveBefore)
-	return c.door.OfOwnAccord(ownAccord, "key.archive", "key rotation", "data "+strings.Join(ids, " "),
-		func() error { return replica.KeyringError(c.seal.Archive(ctx, c.ledger(), seal.Data, retired)) })
+	return c.door.OfOwnAccord(ownAccord, "key.archive", "key rotation", "data "+strings.Join(ids, " "), func() error {
+		return replica.KeyringError(c.seal.Archive(ctx, c.ledger(), seal.Data, retired, b.generation))
+	})
 }
 
 // batch collects ciphertexts until they fill an entry.

@@ -152,7 +152,7 @@ func KeyringError(err error) error {
 	case errors.Is(err, seal.ErrPending):
 		return conflict("share_set_pending", "a share set is pending; let the initialisation or rekey come to its end, run it again, or cancel it: 'spikectl key rekey --cancel'")
 	case errors.Is(err, seal.ErrSuperseded):
-		return conflict("keyring_moved", "another rotation came first; see 'spikectl key status'")
+		return conflict("keyring_moved", "other changes of the keyring came first, and this one was not made; ask again")
 	case errors.Is(err, seal.ErrStaleState):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is changing to the new root key; ask again, or another peer", Cause: err}
 	case errors.Is(err, seal.ErrNotInitialised):

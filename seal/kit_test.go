@@ -313,7 +313,7 @@ func (w *world) retire(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := w.first.Archive(t.Context(), w.ledger, seal.Data, retired); err != nil {
+	if err := w.first.Archive(t.Context(), w.ledger, seal.Data, retired, w.now().Generation); err != nil {
 		t.Fatal(err)
 	}
 }

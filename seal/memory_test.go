@@ -328,7 +328,7 @@ func child(how string) error {
 			if err != nil {
 				return err
 			}
-			return s.Archive(ctx, l, seal.Data, ids[:1])
+			return s.Archive(ctx, l, seal.Data, ids[:1], l.now().Generation)
 		},
 		func() error { return s.Follow(l.now()) },
 		func() error { _, err := s.Epochs(l.now()); return err },

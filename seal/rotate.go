@@ -26,15 +26,15 @@ var Rotatable = []Purpose{Archive, AuditPath, Cipher, Data}
 // Rotate gives each of the purposes a new key, in one entry of the ledger. From then on the new key
 // encrypts, and the previous keys only decrypt. Each process starts to use the new keyring in
 // Follow. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialised, ErrPending, ErrSuperseded
-// (another rotation came first), ErrStaleState, ErrPurpose, ErrTooLarge. Any other error leaves the
-// outcome unknown.
+// (other changes overtook every attempt), ErrStaleState, ErrPurpose, ErrTooLarge. Any other error
+// leaves the outcome unknown.
 func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) error {
 	for _, p := range purposes {
 		if !slices.Contains(Rotatable, p) {
 			return fmt.Errorf("%w that can be rotated: %q", ErrPurpose, p)
 		}
 	}
-	return s.change(ctx, ledger, func(ring *sealpb.Keyring) error {
+	return s.change(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		for _, r := range ring.GetRings() {
 			if slices.Contains(purposes, Purpose(r.GetPurpose())) {
 				r.Epochs = slices.Insert(r.Epochs, 0, newEpoch(s.cfg.now()))
@@ -47,14 +47,21 @@ func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) er
 	})
 }
 
-// Archive moves retired keys of a purpose to the archived part of the keyring. The caller has made
-// sure that no live record is encrypted under them. It skips keys that are already archived.
-// Errors: as Rotate, and ErrPurpose for a current or unknown key.
-func (s *Seal) Archive(ctx context.Context, ledger Ledger, p Purpose, ids [][]byte) error {
+// Archive moves retired keys of a purpose to the archived part of the keyring. It skips keys that
+// are already archived.
+//
+// The caller has found no record under these keys in a state of the given generation. A restore
+// raises the generation, and may bring such records back. Then Archive fails with ErrSuperseded, and
+// the caller must search again. Further errors: as Rotate, and ErrPurpose for a current or unknown
+// key.
+func (s *Seal) Archive(ctx context.Context, ledger Ledger, p Purpose, ids [][]byte, generation uint64) error {
 	if len(ids) == 0 {
 		return nil
 	}
-	return s.change(ctx, ledger, func(ring *sealpb.Keyring) error {
+	return s.change(ctx, ledger, func(st State, ring *sealpb.Keyring) error {
+		if st.Generation != generation {
+			return ErrSuperseded
+		}
 		live, archived := ringOf(&ring.Rings, p), ringOf(&ring.Archived, p)
 		for _, id := range ids {
 			is := func(e *sealpb.Epoch) bool { return bytes.Equal(e.GetId(), id) }
@@ -80,7 +87,7 @@ var errNothing = errors.New("seal: there is nothing to change")
 // their number. Data under them can never be decrypted again. So the caller must know that no
 // archive, disk or backup from before that time will be needed. Errors: as Rotate.
 func (s *Seal) Prune(ctx context.Context, ledger Ledger, before time.Time) (pruned int, err error) {
-	err = s.change(ctx, ledger, func(ring *sealpb.Keyring) error {
+	err = s.change(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		pruned = 0
 		var kept []*sealpb.Ring
 		for _, r := range ring.GetArchived() {
@@ -120,8 +127,28 @@ func ringOf(rings *[]*sealpb.Ring, p Purpose) *sealpb.Ring {
 	return r
 }
 
-// change edits the keyring and replaces the one in the ledger.
-func (s *Seal) change(ctx context.Context, ledger Ledger, edit func(*sealpb.Keyring) error) error {
+// changeAttempts bounds the attempts to change the keyring. Each lost attempt is the success of
+// another change.
+const changeAttempts = 8
+
+// errOvertaken means that the ledger refused a keyring, because the state has changed since it was
+// read.
+var errOvertaken = errors.New("seal: the state changed during a change of the keyring")
+
+// change edits the keyring and replaces the one in the ledger. If another change comes first, it
+// edits that change's keyring. The leader changes the keyring by itself at any time, so even a
+// single operator can be overtaken.
+func (s *Seal) change(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
+	for range changeAttempts {
+		if err := s.changeOnce(ctx, ledger, edit); !errors.Is(err, errOvertaken) {
+			return err
+		}
+	}
+	return ErrSuperseded
+}
+
+// changeOnce makes one attempt, from the current state.
+func (s *Seal) changeOnce(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
 	st, err := ledger.State(ctx)
 	if err != nil {
 		return fmt.Errorf("seal: reading the state before a change of the keyring: %w", err)
@@ -145,7 +172,7 @@ func (s *Seal) change(ctx context.Context, ledger Ledger, edit func(*sealpb.Keyr
 		return err
 	}
 	defer wipeKeyring(ring)
-	if err := edit(ring); err != nil {
+	if err := edit(st, ring); err != nil {
 		return err
 	}
 	sealed, err := sealKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, ring)
@@ -173,7 +200,7 @@ func (s *Seal) change(ctx context.Context, ledger Ledger, edit func(*sealpb.Keyr
 	case readErr == nil && bytes.Equal(now.Keyring, sealed):
 		return nil
 	case errors.Is(err, ErrSuperseded), errors.Is(err, ErrPending), errors.Is(err, ErrOperatorSealed):
-		return err
+		return errOvertaken // the next attempt finds a seal or a pending set that is still there
 	}
 	return fmt.Errorf("seal: replacing the keyring: %w", errors.Join(err, readErr))
 }

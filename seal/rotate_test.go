@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"time"
 
@@ -76,11 +77,11 @@ func TestRotateAndArchive(t *testing.T) {
 		t.Fatal(retired, err)
 	}
 
-	if err := w.first.Archive(ctx, w.ledger, seal.Data, [][]byte{seal.RecordEpoch(fresh)}); !errors.Is(err, seal.ErrPurpose) {
+	if err := w.first.Archive(ctx, w.ledger, seal.Data, [][]byte{seal.RecordEpoch(fresh)}, w.now().Generation); !errors.Is(err, seal.ErrPurpose) {
 		t.Fatal("the current key can be archived: ", err)
 	}
 	for range 2 { // the second call finds nothing to do
-		if err := w.first.Archive(ctx, w.ledger, seal.Data, retired); err != nil {
+		if err := w.first.Archive(ctx, w.ledger, seal.Data, retired, w.now().Generation); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -135,14 +136,57 @@ func TestRotateRefuses(t *testing.T) {
 	w.state.Pending = &pending
 	refused(seal.ErrPending, w.first, seal.Data)
 	w.state.Pending = nil
-	// Another rotation comes in between.
+	w.beforeCommit = func() error { return seal.ErrSuperseded } // overtakes every attempt
+	refused(seal.ErrSuperseded, w.first, seal.Data)
+	w.beforeCommit = func() error {
+		w.state.Sealed, w.state.Generation = true, w.state.Generation+1
+		return nil
+	}
+	refused(seal.ErrOperatorSealed, w.first, seal.Data)
+	if !bytes.Equal(w.now().Keyring, before.Keyring) {
+		t.Fatal("a refused rotation changed the keyring")
+	}
+}
+
+// overtake runs another change just before the next one reaches the ledger.
+func (w *world) overtake(other func() error) {
 	w.beforeCommit = func() error {
 		w.beforeCommit = nil
-		return w.peer(t).Rotate(ctx, w.ledger, []seal.Purpose{seal.Data})
+		return other()
 	}
-	refused(seal.ErrSuperseded, w.first, seal.Data)
-	if bytes.Equal(w.now().Keyring, before.Keyring) || len(statuses(t, w.first, w.now(), seal.Data)) != 2 {
-		t.Fatal("not exactly one rotation was made")
+}
+
+// When one change of the keyring overtakes another, both take effect. Only the archiving of keys
+// must give way to a restore.
+func TestOvertakenChanges(t *testing.T) {
+	t.Parallel()
+	rotation := func(w *world) error { return w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.Data}) }
+	archiving := func(w *world) error {
+		retired, err := w.first.RetiredEpochs(seal.Data)
+		return errors.Join(err, w.first.Archive(t.Context(), w.ledger, seal.Data, retired, w.now().Generation))
+	}
+	restore := func(w *world) error { w.state.Generation++; return nil }
+	const current, retired, archived = seal.Current, seal.Retired, seal.Archived
+	for name, c := range map[string]struct {
+		slow, fast func(*world) error
+		err        error
+		want       []seal.EpochStatus
+	}{
+		"rotation by archiving": {rotation, archiving, nil, []seal.EpochStatus{current, retired, archived}},
+		"rotation by rotation":  {rotation, rotation, nil, []seal.EpochStatus{current, retired, retired, retired}},
+		"rotation by restore":   {rotation, restore, nil, []seal.EpochStatus{current, retired, retired}},
+		"archiving by rotation": {archiving, rotation, nil, []seal.EpochStatus{current, retired, archived}},
+		"archiving by restore":  {archiving, restore, seal.ErrSuperseded, []seal.EpochStatus{current, retired}},
+	} {
+		w := newWorld(t, 3, 2)
+		if err := rotate(w.first, w.ledger); err != nil {
+			t.Fatal(err)
+		}
+		w.overtake(func() error { return c.fast(w) })
+		err := c.slow(w)
+		if got := statuses(t, w.first, w.now(), seal.Data); !errors.Is(err, c.err) || !slices.Equal(got, c.want) {
+			t.Errorf("%s: %v, %v; want %v, %v", name, got, err, c.want, c.err)
+		}
 	}
 }
 

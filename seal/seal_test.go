@@ -395,7 +395,7 @@ func TestOperationsGiveKeysBack(t *testing.T) {
 		"Rotate": func(st seal.State) {
 			l := &ledger{state: st}
 			_ = s.Rotate(ctx, l, []seal.Purpose{seal.Cipher})
-			_ = s.Archive(ctx, l, seal.Data, [][]byte{seal.RecordEpoch(record)})
+			_ = s.Archive(ctx, l, seal.Data, [][]byte{seal.RecordEpoch(record)}, l.now().Generation)
 			_, _ = s.Prune(ctx, l, time.Now())
 		},
 	} {

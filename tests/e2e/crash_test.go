@@ -2,12 +2,12 @@ package e2e
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -96,10 +96,12 @@ func (c *crashing) kill(step failpoint.Name, victim *process.Child, first, again
 		c.t.Fatalf("%s does not run", victim.Name)
 	}
 	var wait sync.WaitGroup
-	wait.Go(func() { _ = first(limit) }) // its result does not matter, because the process dies
+	var result atomic.Value // of the command; it matters only if the process survives
+	result.Store("no answer")
+	wait.Go(func() { result.Store(fmt.Sprint(first(limit))) })
 	c.eventually(fmt.Sprintf("%s dies at %s", victim.Name, step), func() error {
 		if now, _, ok := victim.Running(); ok && now == pid {
-			return errors.New("it lives")
+			return fmt.Errorf("it lives; error of the command: %s", result.Load())
 		}
 		return nil
 	})
