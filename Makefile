@@ -41,27 +41,29 @@ LATER = $(call named,tests/slow tests/long)
 MEMORY := $(shell d=/dev/shm; [ "$$(df --output=avail -k $$d 2>/dev/null | tail -n 1)" -gt 4000000 ] 2>/dev/null && \
 	! grep -q " $$d .*noexec" /proc/mounts && echo $$d)
 test test-all test-long test-packages test-programs test-gateway: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
+# No cached results: many tests build the programs, and Go's cache does not notice when those change.
+TEST := test -race -count 1
 # Compiling takes as long as testing: everything here is compiled once, with the race detector.
 test: ## the tests, with the race detector; 8 minutes at most the first time
 	@$(MAKE) --no-print-directory --keep-going test-packages test-programs
 
 .PHONY: test-packages test-programs
 test-packages:
-	@$(GO) test -race -parallel 4 -timeout 10m -skip '$(LATER)' ./...
+	@$(GO) $(TEST) -parallel 4 -timeout 10m -skip '$(LATER)' ./...
 
 test-programs: # the module of the tests: the real programs and SPIKE's SDK, which wait most of the time
-	@$(GO) -C tests test -race -timeout 10m -skip '$(LATER)' ./...
+	@$(GO) -C tests $(TEST) -timeout 10m -skip '$(LATER)' ./...
 
 # Those of test-deploy stay out. The others wait most of the time, so more of them run at once than there are cores.
 test-all: ## the slow tests that "make test" leaves out: real programs under harm, real S3 servers
-	@$(GO) test -race -parallel 4 -timeout 30m -run '$(SLOW)' ./...; packages=$$?; \
-	$(GO) -C tests test -race -parallel 4 -timeout 30m -run '$(SLOW)' $$($(GO) -C tests list ./... | grep -v /deploy$$) && \
+	@$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' ./...; packages=$$?; \
+	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' $$($(GO) -C tests list ./... | grep -v /deploy$$) && \
 	$(GO) -C tools/release test ./... && exit $$packages
 
 test-long: ## what takes minutes per case: long histories under faults, long fuzzing
-	SPIKE_TEST_LONG=1 $(GO) -C tests test -race -timeout 60m -count 1 -run '^(TestLinearizable|TestCounterUnderKills)$$' ./e2e
-	$(GO) test -race -parallel 4 -timeout 30m -run '$(LONG)' ./cli ./node
-	$(GO) -C tests test -race -parallel 4 -timeout 30m -run '$(LONG)' ./e2e
+	SPIKE_TEST_LONG=1 $(GO) -C tests $(TEST) -timeout 60m -run '^(TestLinearizable|TestCounterUnderKills)$$' ./e2e
+	$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./cli ./node
+	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./e2e
 	$(MAKE) fuzz FUZZTIME=100000x
 
 # A module of its own, which "make test" and "make lint" leave out: what it needs takes minutes to compile.
@@ -69,7 +71,7 @@ test-gateway: ## check and test the S3 gateway with real stores; 10 minutes the 
 	$(GO) -C gateway vet ./...
 	$(GO) -C tools build -o ../$(BIN)/tools/ tool
 	cd gateway && ../$(BIN)/tools/staticcheck ./...
-	$(GO) -C gateway test -race -timeout 15m ./...
+	$(GO) -C gateway $(TEST) -timeout 15m ./...
 
 test-clients: ## the AWS CLI, rclone, restic, s3cmd and the tests of versitygw against the S3 gateway; SPIKE_TEST_S3TESTS=FOLDER adds ceph/s3-tests
 	SPIKE_TEST_S3=1 $(GO) -C gateway test -timeout 30m -count 1 -v -run '^TestConformance$$' .
