@@ -19,6 +19,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
 // echoSocket names the variable that makes this program the floor. Its value is the Workload API's
@@ -80,16 +81,5 @@ func startFloor(ctx context.Context, socket string, config *tls.Config) (s *serv
 
 // cpuOf returns a function that tells the processor time of some processes.
 func cpuOf(pids ...int) func() time.Duration {
-	return func() (sum time.Duration) {
-		for _, pid := range pids {
-			text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-			_, rest, _ := strings.Cut(string(text), ") ")
-			if fields := strings.Fields(rest); len(fields) > 12 {
-				user, _ := strconv.Atoi(fields[11])
-				system, _ := strconv.Atoi(fields[12])
-				sum += time.Duration(user+system) * 10 * time.Millisecond // a tick of the system
-			}
-		}
-		return sum
-	}
+	return func() time.Duration { return harness.CPUTime(pids...) }
 }

@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -174,24 +173,10 @@ func (c *brokenCluster) busyCores(while time.Duration) (own, cluster float64) {
 		pid, _, _ := c.Keeper(i).Running()
 		pids = append(pids, pid)
 	}
-	begin, oursBefore, theirsBefore := time.Now(), cpuTime(os.Getpid()), cpuTime(pids...)
+	begin, oursBefore, theirsBefore := time.Now(), harness.CPUTime(os.Getpid()), harness.CPUTime(pids...)
 	time.Sleep(while)
 	took := time.Since(begin).Seconds()
-	return (cpuTime(os.Getpid()) - oursBefore).Seconds() / took, (cpuTime(pids...) - theirsBefore).Seconds() / took
-}
-
-// cpuTime returns the processor time that some processes have used.
-func cpuTime(pids ...int) (sum time.Duration) {
-	for _, pid := range pids {
-		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		_, rest, _ := strings.Cut(string(text), ") ")
-		if fields := strings.Fields(rest); len(fields) > 12 {
-			user, _ := strconv.Atoi(fields[11])
-			system, _ := strconv.Atoi(fields[12])
-			sum += time.Duration(user+system) * 10 * time.Millisecond // a tick of the system
-		}
-	}
-	return sum
+	return (harness.CPUTime(os.Getpid()) - oursBefore).Seconds() / took, (harness.CPUTime(pids...) - theirsBefore).Seconds() / took
 }
 
 // honestClient returns a function that makes one request at a time, sometimes a write, without
