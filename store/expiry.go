@@ -115,7 +115,8 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 			record, _ := p.view.Secret(token)
 			var numbers []uint64
 			for _, e := range expiries(record) {
-				if slices.Contains(due[token], e.version) {
+				// After a purge or a restore, the number may belong to another version.
+				if slices.Contains(due[token], e.version) && e.at <= s.cfg.Now().UnixNano() {
 					numbers = append(numbers, e.version)
 				}
 			}
@@ -124,7 +125,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 			}
 		}
 		if len(tx.Operations) == 0 {
-			return nil, secret.Errorf(secret.CodeNotFound, "all of them are deleted already")
+			return nil, secret.Errorf(secret.CodeNotFound, "none of them is due any more")
 		}
 		return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
 	}
