@@ -52,7 +52,7 @@ func (e *errand[R]) begin(id [16]byte, start func(func()), work func() (R, error
 	case e.done != nil && e.id == id:
 		return e.done, nil
 	case running:
-		return nil, &secret.Error{Code: secret.CodeConflict, Reason: "under_way", Message: "this peer is already doing that for another caller; ask again when it is done"}
+		return nil, &secret.Error{Code: secret.CodeConflict, Reason: "under_way", Message: "this peer is already doing that for another caller or on its schedule; ask again when it is done"}
 	}
 	done = make(chan struct{})
 	e.id, e.done = id, done

@@ -37,7 +37,7 @@ type liveRestore struct {
 	archive  *snapshot.Archive
 	opened   *archivedState
 	live     *fsm.View  // current state, which the restore would replace
-	state    seal.State // state of the seal in live
+	state    seal.State // state of the seal as last read, with the generation of live
 	plan     client.RestorePlan
 	request  []byte   // hash of the plan's code; nil while planning
 	id       [16]byte // id of this attempt
@@ -134,16 +134,17 @@ func (b *Backup) newRestore(ctx context.Context, progress func(client.RestoreLin
 
 // read reads the target from the archive, verifies it, and makes the plan.
 func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequest) error {
-	keys, state, err := r.b.seal.Reinstated(r.state)
-	if err != nil {
-		return replica.KeyringError(err)
-	}
-	r.opened = &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{Beside: r.live})}
 	id := r.state.Cluster.ID
 	list, err := r.b.objects(ctx, r.archive)
 	if err != nil {
 		return archiveError(err)
 	}
+	// Read the keyring after the list, so that it has the keys of all listed objects.
+	keys, state, err := r.reinstate(ctx)
+	if err != nil {
+		return err
+	}
+	r.opened = &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{Beside: r.live})}
 	if !target.Time.IsZero() {
 		at, err := r.archive.IndexAt(ctx, list, target.Incarnation, target.Time)
 		if err != nil {
@@ -177,6 +178,18 @@ func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequ
 		return archiveError(err)
 	}
 	return r.compare(head.Created)
+}
+
+// reinstate reads the current keyring, and returns its keys together with the archived ones.
+func (r *liveRestore) reinstate(ctx context.Context) (*seal.Seal, seal.State, error) {
+	st, err := r.b.state(ctx)
+	if err != nil {
+		return nil, st, replica.Unavailable(err)
+	}
+	st.Generation = r.state.Generation
+	r.state = st
+	keys, state, err := r.b.seal.Reinstated(st)
+	return keys, state, replica.KeyringError(err)
 }
 
 // compare describes in the plan what the archived state would change in the current one.

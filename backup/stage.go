@@ -201,17 +201,12 @@ func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) err
 
 // renew reads the current keyring, and verifies the staged records with it.
 func (r *liveRestore) renew(ctx context.Context) error {
-	st, err := r.b.state(ctx)
+	keys, state, err := r.reinstate(ctx)
 	if err != nil {
-		return replica.Unavailable(err)
-	}
-	keys, state, err := r.b.seal.Reinstated(st)
-	if err != nil {
-		return replica.KeyringError(err)
+		return err
 	}
 	r.opened.seal.Lock()
-	st.Generation = r.state.Generation // generation for which the plan was made
-	r.opened.seal, r.opened.state, r.state = keys, state, st
+	r.opened.seal, r.opened.state = keys, state
 	return archiveError(r.opened.decryptAll(ctx))
 }
 

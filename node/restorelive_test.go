@@ -1,11 +1,14 @@
 package node_test
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/internal/s3server"
 	"github.com/spike-ha/spike-ha/node"
 	"github.com/spike-ha/spike-ha/node/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -173,5 +176,43 @@ func TestRestoreLiveUnderOneCodeTwice(t *testing.T) {
 	}
 	if v := get(t, super, "a"); v != "first" {
 		t.Error(v)
+	}
+}
+
+// While a restore waits for the list of the archive, objects under a new key arrive. It can read them.
+func TestRestorePlanDuringARotation(t *testing.T) {
+	t.Parallel()
+	server := s3server.Start(t)
+	server.Bucket(t, "plan")
+	archive, err := backup.Open(ctx, server.URL("plan"), t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	proxies := []*s3server.Proxy{server.Proxy(t, 1), server.Proxy(t, 1), server.Proxy(t, 1)}
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive = proxies[i].URL("plan") }})
+	shipped(t, c, archive)
+	follower := (c.Leader() + 1) % 3
+	super := c.Client(nodetest.Role("superuser"), follower)
+
+	listing := make(chan struct{})
+	held, release := context.WithCancel(ctx)
+	defer release()
+	proxies[follower].Do(s3server.Rule{Method: "LIST", Times: 1, Before: func() { close(listing); <-held.Done() }})
+	planned := make(chan error, 1)
+	go func() {
+		_, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+		planned <- err
+	}()
+	select {
+	case <-listing:
+	case err := <-planned:
+		t.Fatalf("it ended without a list: %v", err)
+	}
+	rotate(t, super, "archive")
+	put(t, super, "a", "x")
+	shipped(t, c, archive)
+	release()
+	if err := <-planned; err != nil {
+		t.Error(err)
 	}
 }

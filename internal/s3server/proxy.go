@@ -58,6 +58,7 @@ type Rule struct {
 	Skip   int     // number of matching requests that pass first
 	Times  int     // number of requests that then get the fault; 0 for all
 	Chance float64 // probability for each request; 0 for certain
+	Before func()  // if set, runs while the request waits
 }
 
 // Proxy is an S3 server behind a fault injector. A request reaches the server as it was signed,
@@ -192,8 +193,8 @@ func (p *Proxy) Hits() (hit, seen int) {
 	return hit, seen
 }
 
-// fault returns the fault of the first rule that applies to the request, or "".
-func (p *Proxy) fault(r *http.Request) Fault {
+// match returns the first rule that applies to the request, or an empty one.
+func (p *Proxy) match(r *http.Request) Rule {
 	method, name := r.Method, r.URL.Path
 	if r.URL.Query().Get("list-type") != "" {
 		method, name = "LIST", r.URL.Query().Get("prefix")
@@ -209,9 +210,9 @@ func (p *Proxy) fault(r *http.Request) Fault {
 			continue
 		}
 		rule.hit++
-		return rule.Fault
+		return rule.Rule
 	}
-	return ""
+	return Rule{}
 }
 
 // latest is the longest delay of the fault Late.
@@ -219,7 +220,11 @@ const latest = 4 * time.Second
 
 // ServeHTTP forwards a request to the server, unless a fault prevents it.
 func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
-	fault := p.fault(req)
+	rule := p.match(req)
+	if rule.Before != nil {
+		rule.Before()
+	}
+	fault := rule.Fault
 	if r, is := refusals[fault]; is && !r.after {
 		r.answer(w, req)
 		return
