@@ -64,7 +64,7 @@ func Find(ctx context.Context, dir string, q Query) (Page, error) {
 	f := finder{Query: q, ctx: ctx, needles: needles(q)}
 	openings := make([]Record, len(files))
 	for i, path := range files {
-		if openings[i], err = opening(path); err != nil {
+		if openings[i], err = firstRecord(path); err != nil {
 			return Page{}, err
 		}
 	}
@@ -95,8 +95,8 @@ func Find(ctx context.Context, dir string, q Query) (Page, error) {
 	return f.page, nil
 }
 
-// opening returns the first record of a file. It is zero if the file was just begun, or is damaged.
-func opening(path string) (r Record, err error) {
+// firstRecord returns the first record of a file. It is zero if the file is new or damaged.
+func firstRecord(path string) (r Record, err error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return r, err

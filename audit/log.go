@@ -236,7 +236,11 @@ func (l *Log) append(r Record, durable bool) error {
 	}
 	if l.pending > maxPending {
 		l.mu.Unlock()
-		return errors.New("the audit log cannot be written: too many records wait for the disk")
+		// No record is added until the disk has taken those that wait.
+		if err := l.flush(false); err != nil {
+			return err
+		}
+		return l.append(r, durable)
 	}
 	if l.size >= l.cfg.FileBytes {
 		l.rotate("")

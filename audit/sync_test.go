@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"strings"
 	"testing"
 )
 
@@ -95,5 +96,39 @@ func TestNothingCountsAsDurableWithoutAnFsync(t *testing.T) {
 		if err := l.Append(Record{Op: "read"}, fileBytes == 0); !errors.Is(err, ErrNotDurable) {
 			t.Errorf("%s: %v", name, err)
 		}
+	}
+}
+
+// The records that wait for a broken disk take a bounded amount of memory. When the disk works
+// again, the next record is accepted, and the waiting ones are written before it.
+func TestWaitingRecordsAreBounded(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	l, err := Open(Config{Dir: dir, Peer: "nexus-1"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	well := l.file
+	if l.file, err = os.Open(well.Name()); err != nil { // read-only, so each write fails
+		t.Fatal(err)
+	}
+	const size = 32 << 10
+	for range 2 * maxPending / size {
+		if err := l.Append(Record{Detail: strings.Repeat("x", size)}, false); err == nil {
+			t.Fatal("a record that could not be written was acknowledged")
+		}
+	}
+	kept := l.Count()
+	if kept > 1+maxPending/size {
+		t.Errorf("%d records wait", kept)
+	}
+	l.file.Close()
+	l.file = well
+	if err := l.Append(Record{Op: "after"}, true); err != nil {
+		t.Fatal(err)
+	}
+	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.Records != kept+1 {
+		t.Errorf("%+v, %v", report, err)
 	}
 }

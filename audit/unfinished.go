@@ -13,7 +13,7 @@ type Unfinished struct {
 	Outcomes int
 }
 
-// changeTime is more than a change takes from its first intent to its last outcome.
+// changeTime is an upper bound on the time from the first intent of a change to its last outcome.
 const changeTime = time.Minute
 
 // FindUnfinished returns the changes with a write id that the first count records of the log in dir
@@ -25,11 +25,11 @@ func FindUnfinished(dir string, count uint64) ([]Unfinished, error) {
 		return nil, err
 	}
 	from := len(files) - 1
-	last, err := opening(files[from])
+	last, err := firstRecord(files[from])
 	for err == nil && from > 0 {
 		from--
 		var r Record
-		if r, err = opening(files[from]); last.Time.Sub(r.Time) > changeTime {
+		if r, err = firstRecord(files[from]); last.Time.Sub(r.Time) > changeTime {
 			break
 		}
 	}

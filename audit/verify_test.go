@@ -205,3 +205,23 @@ func TestParseAnchor(t *testing.T) {
 		}
 	}
 }
+
+// An empty file is a finding. So is each change of the peer, between files or within one.
+func TestVerifyOfFilesThatDoNotBelong(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	fill(t, open(t, dir, 1), 2)
+	whole := verify(t, dir, nil)
+	if err := os.WriteFile(filepath.Join(dir, "audit-00000000000000000000.jsonl"), nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	edit(t, files(t, dir)[3], func(b []byte) []byte { return bytes.Replace(b, []byte("nexus-1"), []byte("nexus-2"), 1) })
+	report := verify(t, dir, nil)
+	var kinds []string
+	for _, f := range report.Findings {
+		kinds = append(kinds, f.Kind)
+	}
+	if strings.Join(kinds, " ") != "missing foreign altered foreign" || report.Records != whole.Records || report.Peer != whole.Peer {
+		t.Errorf("%+v", report)
+	}
+}
