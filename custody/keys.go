@@ -25,11 +25,12 @@ func (c *Custody) RotateKeys(ctx context.Context, q client.RotateRequest) error 
 			list = append(list, seal.Purpose(p))
 		}
 	}
+	ledger := pinned{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
 	if late, _ := c.behind(); len(late) > 0 {
 		return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Reason: "rekey_unfinished",
 			Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key first, or would be sealed by this; keys are then rotated without being asked"}
 	}
-	return replica.KeyringError(c.seal.Rotate(ctx, c.ledger(), list))
+	return replica.KeyringError(c.seal.Rotate(ctx, ledger, list))
 }
 
 // PruneKeys permanently deletes archived keys.

@@ -36,6 +36,8 @@ type peer struct {
 	dir     string
 	members []custody.Holder // reports of the other members, set by the test
 	stop    func()
+	// afterReport, if set, runs once, after the members have reported.
+	afterReport atomic.Pointer[func()]
 }
 
 // world is the data that outlasts a peer: the replicated state and the Keepers.
@@ -117,7 +119,10 @@ func (p *peer) eventually(what string, is func() bool) {
 
 // Holders implements custody.Members. It returns this peer and the members that the test sets.
 func (p *peer) Holders() []custody.Holder {
-	self := custody.Holder{ID: "nexus-1", Votes: true, Serves: !p.door.Sealed()}
+	if after := p.afterReport.Swap(nil); after != nil {
+		defer (*after)()
+	}
+	self := custody.Holder{ID: "nexus-1", Votes: true, Serves: !p.door.Sealed(), Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}}
 	if set, ok := p.seal.ShareSetInUse(); ok {
 		self.ShareSet = hex.EncodeToString(set[:])
 	}

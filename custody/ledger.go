@@ -1,6 +1,7 @@
 package custody
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -21,6 +22,21 @@ func (l ledger) State(ctx context.Context) (seal.State, error) {
 		return seal.State{}, err
 	}
 	return replica.SealState(view), nil
+}
+
+// pinned is a ledger that shows only states with one committed share set. A rotation uses it, because
+// its check of the members holds for that set alone.
+type pinned struct {
+	ledger
+	set []byte
+}
+
+func (l pinned) State(ctx context.Context) (seal.State, error) {
+	st, err := l.ledger.State(ctx)
+	if err == nil && st.Committed != nil && !bytes.Equal(st.Committed.ID[:], l.set) {
+		return seal.State{}, seal.ErrStaleState
+	}
+	return st, err
 }
 
 func (l ledger) Begin(ctx context.Context, set seal.ShareSet, supersedes [16]byte, generation uint64) error {

@@ -131,9 +131,9 @@ func rekeyError(err error) error {
 	case errors.Is(err, seal.ErrShareSet):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares, threshold and keepers", Message: err.Error(), Cause: err}
 	case errors.Is(err, seal.ErrOperatorSealed):
-		return conflict("sealed_by_operator", "an operator sealed the cluster, perhaps only just now; nothing was changed: unseal it and ask again")
+		return conflict("sealed_by_operator", "an operator sealed the cluster, or restored it just now; nothing was changed: unseal it if it is sealed, and ask again")
 	case errors.Is(err, seal.ErrSuperseded):
-		return conflict("superseded", "another rekey came first; see 'spikectl key status'")
+		return conflict("superseded", "this rekey was cancelled, or another one came first; see 'spikectl key status'")
 	case errors.Is(err, seal.ErrGivenUp):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: err.Error(), Cause: err}
 	}

@@ -117,7 +117,9 @@ func (c *Custody) RotateInherited(since *time.Time) error {
 		names = append(names, string(p))
 	}
 	return c.door.OfOwnAccord(ownAccord, "key.rotate", "rekey", strings.Join(names, " "),
-		func() error { return replica.KeyringError(c.seal.Rotate(ctx, c.ledger(), seal.Rotatable)) })
+		func() error {
+			return replica.KeyringError(c.seal.Rotate(ctx, pinned{c.ledger(), set[:]}, seal.Rotatable))
+		})
 }
 
 // behind returns the serving peers that do not use the committed root key yet. ahead reports

@@ -11,6 +11,7 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/replica"
 	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
 )
 
 // The leader has found no record under a retired key, and is about to archive it. Then a restore
@@ -42,6 +43,22 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	body = slices.Collect(p.world.log.machine.View().Policies())[0].Body
 	if _, err := (replica.Keys{Seal: again.seal}).Decrypt(replica.KindPolicy, token, 0, body); err != nil {
 		t.Errorf("after a restart, the restored record does not decrypt: %v", err)
+	}
+}
+
+// A rotation seals every peer that lacks the root key. So it must not follow a rekey that came after
+// the members were asked.
+func TestRotationDoesNotOutrunARekey(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	rekey := func() {
+		if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+			t.Error(err)
+		}
+	}
+	p.afterReport.Store(&rekey)
+	if err := p.RotateKeys(ctx, client.RotateRequest{}); secret.CodeOf(err) != secret.CodeUnavailable {
+		t.Errorf("%v, want a refusal that the client retries", err)
 	}
 }
 

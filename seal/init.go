@@ -194,7 +194,7 @@ func (s *Seal) publish(ctx context.Context, ledger Ledger, p *proposal, keyring 
 	}
 	// Open the new keyring before the cluster depends on it. If it did not open, its entry in the
 	// log could not be undone.
-	if k, err = newKeys(p.root, State{Cluster: p.cluster, Committed: &p.set, Keyring: sealed}, s.cfg.encryptCap); err != nil {
+	if k, err = newKeys(p.root, State{Cluster: p.cluster, Committed: &p.set, Keyring: sealed, Generation: p.generation}, s.cfg.encryptCap); err != nil {
 		return nil, err
 	}
 	failpoint.Hit(failpoint.SealCommitBefore)

@@ -40,8 +40,8 @@ type epoch struct {
 	key     []byte // points into keys.secret
 }
 
-// keys holds everything that is derived from one root key and one keyring. Apart from its caches it
-// is immutable. It counts its references, and is wiped when the last one is released.
+// keys holds everything that is derived from one root key and one keyring. The keys in it are
+// immutable. It counts its references, and is wiped when the last one is released.
 type keys struct {
 	refs atomic.Int64
 
@@ -49,6 +49,8 @@ type keys struct {
 	set        ShareSet
 	keyringSum [32]byte
 	inherited  bool // the epochs in use were made under a previous root key
+	// generation is that of the newest state that is known to have this keyring.
+	generation atomic.Uint64
 
 	root    *locked.Buffer
 	secret  *locked.Buffer     // all epoch keys and the MAC keys
@@ -109,6 +111,7 @@ func newKeys(root *locked.Buffer, st State, limit uint64) (*keys, error) {
 		macs: make(map[macKey]*macs), ciphers: newCache[cipherKey, cipher.AEAD](maxCiphers), hashes: newCache[string, string](maxHashes),
 	}
 	k.refs.Store(1)
+	k.generation.Store(st.Generation)
 	erase.Do(func() { err = k.load(ring) })
 	if err != nil {
 		k.release()
@@ -294,14 +297,15 @@ func (k *keys) belongsTo(st State) bool {
 	return st.Committed != nil && k.cluster == st.Cluster && k.set.ID == st.Committed.ID
 }
 
-// holds reports whether the current keys are the ones in epochs.
-func (k *keys) holds(epochs []Epoch) bool {
-	for _, e := range epochs {
+// canServe reports whether k has all keys that the records of st may need. After a restore, they may
+// need keys that were archived.
+func (k *keys) canServe(st State) bool {
+	for _, e := range st.Epochs {
 		if have := k.current[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
 			return false
 		}
 	}
-	return len(epochs) > 0
+	return len(st.Epochs) > 0 && st.Generation <= k.generation.Load()
 }
 
 // upToDate reports whether k has the keyring of the state, so that nothing needs reloading.

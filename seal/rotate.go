@@ -92,7 +92,7 @@ func (s *Seal) Prune(ctx context.Context, ledger Ledger, before time.Time) (prun
 		var kept []*sealpb.Ring
 		for _, r := range ring.GetArchived() {
 			r.Epochs = slices.DeleteFunc(r.Epochs, func(e *sealpb.Epoch) bool {
-				if e.GetArchivedUnixNano() >= before.UnixNano() {
+				if !time.Unix(0, e.GetArchivedUnixNano()).Before(before) {
 					return false
 				}
 				locked.Wipe(e.GetKey())

@@ -211,16 +211,25 @@ func TestRotateFailedButPersisted(t *testing.T) {
 }
 
 // Keys of another share set stay usable while the state has the same keys. They are refused after a
-// change.
+// rotation, and after a restore, whose records may need archived keys.
 func TestFollowOfAnotherShareSet(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	st := w.now()
+	st.Generation += 2 // a snapshot hid a seal and its end
+	if err := w.first.Follow(st); err != nil {
+		t.Fatal(err)
+	}
 	set := *st.Committed
 	set.ID[0]++
 	st.Committed, st.Keyring = &set, []byte("under a root key that is not here")
 	if err := w.first.Follow(st); err != nil {
 		t.Fatal(err)
+	}
+	restored := st
+	restored.Generation++
+	if err := w.first.Follow(restored); !errors.Is(err, seal.ErrStaleState) {
+		t.Fatal("after a restore:", err)
 	}
 	st.Epochs = append([]seal.Epoch{{Purpose: seal.Data, ID: []byte("new one!")}}, st.Epochs...)
 	if err := w.first.Follow(st); !errors.Is(err, seal.ErrStaleState) {
@@ -260,8 +269,11 @@ func TestPrune(t *testing.T) {
 	}
 	want(2)
 	before := w.now().Keyring
-	if n, err := w.first.Prune(ctx, w.ledger, time.Unix(1, 0)); n != 0 || err != nil || !bytes.Equal(w.now().Keyring, before) {
-		t.Fatal("before all of them:", n, err)
+	for _, year := range []int{1, 1026, 1600, 1970} { // Unix nanoseconds begin in 1678
+		n, err := w.first.Prune(ctx, w.ledger, time.Date(year, 1, 31, 0, 0, 0, 0, time.UTC))
+		if n != 0 || err != nil || !bytes.Equal(w.now().Keyring, before) {
+			t.Fatalf("before the year %d: %d, %v", year, n, err)
+		}
 	}
 	if n, err := w.first.Prune(ctx, w.ledger, between); n != 1 || err != nil {
 		t.Fatal(n, err)

@@ -78,7 +78,7 @@ type State struct {
 	Pending    *ShareSet // set that is neither committed nor superseded; nil if there is none
 	Keyring    []byte    // encrypted under the root key of Committed; opaque
 	Sealed     bool      // an operator sealed the cluster
-	Generation uint64    // number of changes of Sealed
+	Generation uint64    // number of changes of Sealed, and of restores
 	// RecoveryWritten reports whether operators have recovery shares of Committed.
 	RecoveryWritten bool
 	Epochs          []Epoch // the current key of each purpose in Keyring

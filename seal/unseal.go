@@ -65,10 +65,13 @@ func (s *Seal) Follow(st State) error {
 	defer k.release()
 	switch {
 	// Nil: this process initialised the cluster, and has not applied the commit yet.
-	case k.upToDate(st), st.Committed == nil:
+	case st.Committed == nil:
+		return nil
+	case k.upToDate(st):
+		k.generation.Store(st.Generation)
 		return nil
 	case k.belongsTo(st):
-	case k.holds(st.Epochs): // the same keys under another root key
+	case k.canServe(st): // the same keys under another root key
 		return nil
 	default:
 		return ErrStaleState

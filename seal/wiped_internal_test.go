@@ -44,3 +44,14 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 	wiped("take into use", 2+len(keys))
 	k.release()
 }
+
+// RootAndPathKey returns copies of the root key, and of one key that every keyring has.
+func (s *Seal) RootAndPathKey() (root, path []byte) {
+	k := s.keys.Load()
+	for _, e := range k.epochs {
+		if e.purpose == Path {
+			path = bytes.Clone(e.key)
+		}
+	}
+	return bytes.Clone(k.root.Bytes()), path
+}

@@ -3,6 +3,7 @@ package keeper
 import (
 	"bytes"
 	"encoding/json"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -235,5 +236,37 @@ func TestProveRequestIsStrict(t *testing.T) {
 	}
 	if _, _, err := parseSlot(mustJSON(w), placeFields); err == nil {
 		t.Error("a nonce beside a share was accepted")
+	}
+}
+
+// A request to settle names a whole slot, a log index and a possible roster.
+func TestSettleRequestIsStrict(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(*slotWire){
+		"":                       func(*slotWire) {},
+		"short cluster":          func(w *slotWire) { w.Cluster = w.Cluster[:15] },
+		"zero cluster":           func(w *slotWire) { clear(w.Cluster) },
+		"short set":              func(w *slotWire) { w.Set = w.Set[:15] },
+		"zero set":               func(w *slotWire) { clear(w.Set) },
+		"incarnation 0":          func(w *slotWire) { w.Incarnation = 0 },
+		"no log index":           func(w *slotWire) { w.AsOf = 0 },
+		"no roster":              func(w *slotWire) { w.Members = nil },
+		"only an incarnation":    func(w *slotWire) { w.Members = &Roster{Incarnation: 1} },
+		"only an index":          func(w *slotWire) { w.Members = &Roster{Index: 1} },
+		"members, incarnation 0": func(w *slotWire) { w.Members.Incarnation = 0 },
+		"members, index 0":       func(w *slotWire) { w.Members.Index = 0 },
+		"too many members":       func(w *slotWire) { w.Members.IDs = append(w.Members.IDs, "n") },
+		"long id":                func(w *slotWire) { w.Members.IDs[0] += "n" },
+		"id with a slash":        func(w *slotWire) { w.Members.IDs[0] = "a/b" },
+	} {
+		w := wireSlot(seal.Slot{Cluster: someSlot.Cluster, Set: someSlot.Set})
+		w.AsOf, w.Members = 1, &Roster{IDs: slices.Repeat([]string{strings.Repeat("n", 64)}, 256), Incarnation: 1, Index: 1}
+		change(&w)
+		if _, _, _, err := parseSettle(mustJSON(w)); (err == nil) != (name == "") {
+			t.Errorf("%q: %v", name, err)
+		}
+	}
+	if _, _, _, err := parsePlace(placeRequest(someSlot, bytes.Repeat([]byte{7}, 32), Roster{Index: 1})); err == nil {
+		t.Error("a share with an impossible roster was accepted")
 	}
 }

@@ -1,0 +1,92 @@
+package seal_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/spike-ha/spike-ha/seal"
+)
+
+// unreadable is a ledger that fails one read.
+type unreadable struct {
+	*ledger
+	after int // number of reads before the one that fails
+}
+
+var errUnreadable = errors.New("no majority")
+
+func (l *unreadable) State(ctx context.Context) (seal.State, error) {
+	if l.after--; l.after == -1 {
+		return seal.State{}, errUnreadable
+	}
+	return l.ledger.State(ctx)
+}
+
+// Whichever read of the ledger fails, an operation reports success exactly if it took effect.
+func TestEachReadOfTheLedgerMayFail(t *testing.T) {
+	t.Parallel()
+	for name, do := range map[string]func(*world, seal.Ledger) error{
+		"rotate": func(w *world, l seal.Ledger) error { return w.first.Rotate(t.Context(), l, seal.Rotatable) },
+		"rekey": func(w *world, l seal.Ledger) error {
+			return w.first.Rekey(t.Context(), l, rekeying(1, w.keepers, 3, 2))
+		},
+	} {
+		for _, lost := range []error{nil, errors.New("the answer was lost")} {
+			for after := range 4 {
+				w := newWorld(t, 3, 2)
+				before := string(w.now().Keyring)
+				if name == "rekey" { // only a rekey reads again to learn its outcome
+					w.afterCommit = func() error { return lost }
+				}
+				err := do(w, &unreadable{w.ledger, after})
+				changed := string(w.now().Keyring) != before
+				if changed != (err == nil) || err != nil && !strings.Contains(err.Error(), errUnreadable.Error()) || w.now().Pending != nil {
+					t.Errorf("%s, read %d, %v: changed %t, %v", name, after, lost, changed, err)
+				}
+				if seal.Rekeyed(w.now(), [16]byte{1}) != (changed && name == "rekey") {
+					t.Errorf("%s, read %d: Rekeyed is wrong", name, after)
+				}
+				w.peer(t) // must succeed
+			}
+		}
+	}
+}
+
+// A new cluster leaves the Keepers of another one alone, and names them.
+func TestInitialiseWithKeepersOfAnotherCluster(t *testing.T) {
+	t.Parallel()
+	w, l := newWorld(t, 3, 2), newLedger()
+	l.state.Cluster.ID[0]++
+	w.keepers[2].restart()
+	err := seal.New(seal.Config{Logger: quiet}).Initialise(t.Context(), l, seal.Split{Keepers: w.all(), Shares: 3, Threshold: 2})
+	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") || l.now().Pending != nil || len(w.keepers[2].shares) > 0 {
+		t.Errorf("%v; pending %v", err, l.now().Pending)
+	}
+	w.peer(t) // must succeed
+}
+
+func TestImpossibleShareSets(t *testing.T) {
+	t.Parallel()
+	sized := func(n int) seal.ShareSet {
+		return seal.ShareSet{ID: [16]byte{1}, Shares: n, Threshold: n, Fingerprints: make([][32]byte, n), Keepers: make([]string, n)}
+	}
+	for name, change := range map[string]func(*seal.ShareSet){
+		"":                   func(*seal.ShareSet) {},
+		"no id":              func(s *seal.ShareSet) { s.ID[0] = 0 },
+		"no shares":          func(s *seal.ShareSet) { *s = sized(0) },
+		"too many shares":    func(s *seal.ShareSet) { *s = sized(seal.MaxShares + 1) },
+		"threshold 0":        func(s *seal.ShareSet) { s.Threshold = 0 },
+		"threshold too high": func(s *seal.ShareSet) { s.Threshold++ },
+		"a fingerprint less": func(s *seal.ShareSet) { s.Fingerprints = s.Fingerprints[1:] },
+		"a Keeper less":      func(s *seal.ShareSet) { s.Keepers = s.Keepers[1:] },
+		"a Keeper twice":     func(s *seal.ShareSet) { s.Keepers[0], s.Keepers[1] = "k", "k" },
+	} {
+		set := sized(seal.MaxShares)
+		change(&set)
+		if err := set.Validate(); errors.Is(err, seal.ErrShareSet) == (name == "") {
+			t.Errorf("%q: %v", name, err)
+		}
+	}
+}
