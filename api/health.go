@@ -9,17 +9,16 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Statuses of a peer's health that load balancers and scripts for such clusters expect. A
-// follower here reads and writes like the leader. Those tools call such a peer a performance
-// standby.
+// Statuses of a peer's health that load balancers and scripts for Vault expect. A follower here
+// reads and writes like the leader. Vault calls such a peer a performance standby.
 const (
 	statusStandby   = 473 // serves, but is not the leader
 	statusUnhealthy = 474 // has its keys, but knows no leader
 	statusRemoved   = 530 // is no longer a member
 )
 
-// healthCodes are the query parameters that replace a status. Some are for states that this
-// system does not have, and are ignored.
+// healthCodes are the query parameters that replace a status. Those for states that this
+// system does not have, such as drsecondarycode, are ignored.
 var healthCodes = map[string]bool{"activecode": true, "standbycode": true, "performancestandbycode": true, "haunhealthycode": true,
 	"sealedcode": true, "uninitcode": true, "drsecondarycode": true, "removedcode": true}
 

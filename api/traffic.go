@@ -37,10 +37,10 @@ type load struct {
 
 // parcel is the body and the answer of one request. The mutex of the traffic guards it.
 type parcel struct {
-	load  *load // nil before begin
-	bytes int
-	stop  func() // ends the wait
-	ended bool
+	load    *load // nil before begin
+	bytes   int
+	stop    func() // ends the wait
+	dropped bool   // the request was ended to make room for others
 }
 
 // parcelBytes is what a waiting request needs apart from its body: a goroutine and buffers.
@@ -82,10 +82,10 @@ func (t *traffic) wait(p *parcel, stop func()) {
 func (t *traffic) need(p *parcel, n int) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if !p.ended {
+	if !p.dropped {
 		t.grow(p, n)
 	}
-	return !p.ended
+	return !p.dropped
 }
 
 // move notes that p no longer waits. From then on, p is not ended to make room. move returns false if
@@ -93,11 +93,11 @@ func (t *traffic) need(p *parcel, n int) bool {
 func (t *traffic) move(p *parcel) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if !p.ended {
+	if !p.dropped {
 		t.unlist(p)
 		t.grow(p, -parcelBytes)
 	}
-	return !p.ended
+	return !p.dropped
 }
 
 // end ends the request p, also during a wait.
@@ -137,7 +137,7 @@ func (t *traffic) grow(p *parcel, n int) {
 
 func (t *traffic) drop(p *parcel) {
 	t.unlist(p)
-	p.ended = true
+	p.dropped = true
 	p.load.bytes -= p.bytes
 	t.bytes -= p.bytes
 	p.bytes = 0

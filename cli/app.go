@@ -178,7 +178,7 @@ func hintFor(err error) string {
 		case stranger(err):
 			return "this is another cluster, or another trust domain: check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
 		}
-		return "a majority of the peers must be up; 'spikectl status' asks any one of them"
+		return "see 'spikectl status', which asks any one peer; to elect a leader, a majority of the peers must be up"
 	case secret.CodeForgotten:
 		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that answer"
 	case secret.CodeDenied:

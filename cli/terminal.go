@@ -48,7 +48,7 @@ func (t terminal) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// control writes text as it is. The text must contain no data of others.
+// control writes text as it is. The caller must pass no untrusted text.
 func control(w io.Writer, text string) error {
 	if t, ok := w.(terminal); ok {
 		w = t.file

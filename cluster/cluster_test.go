@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -57,6 +58,9 @@ func TestOnePeer(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.stopAll()
+	if _, err := n.Propose(t.Context(), []byte("late")); !errors.Is(err, ErrStopped) {
+		t.Errorf("a proposal to a stopped peer: %v", err)
+	}
 	c.startAll()
 	if _, err := c.nodes["only"].WaitRead(context.Background()); err != nil {
 		t.Fatal(err)

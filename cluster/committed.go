@@ -23,14 +23,14 @@ func (n *Node) runCommitted() {
 		case <-n.ctx.Done():
 			return
 		case <-ticker.C:
-			n.keepCommitted()
+			n.recordCommitted()
 		}
 	}
 }
 
-func (n *Node) keepCommitted() {
+func (n *Node) recordCommitted() {
 	if r := n.raft.Load(); r != nil {
-		if err := n.data.Log.KeepCommitted(r.CommitIndex()); err != nil {
+		if err := n.data.Log.RecordCommitted(r.CommitIndex()); err != nil {
 			n.fail(err)
 		}
 	}

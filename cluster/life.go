@@ -149,7 +149,7 @@ func (n *Node) shutDown() {
 			n.futures.wg.Wait()
 			n.queue.drop()
 			if n.Err() == nil {
-				n.keepCommitted()
+				n.recordCommitted()
 			}
 			n.release()
 		}

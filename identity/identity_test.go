@@ -130,7 +130,7 @@ func TestMutualIdentity(t *testing.T) {
 	if _, err := identity.PeerIDAt(srv, time.Now().Add(-2*time.Hour)); !errors.Is(err, identity.ErrExpired) {
 		t.Fatalf("before the SVID began: %v", err)
 	}
-	if _, err := identity.PeerID(tls.ConnectionState{}); !errors.Is(err, identity.ErrNoPeer) {
+	if _, err := identity.PeerID(tls.ConnectionState{}); !errors.Is(err, identity.ErrAnonymous) {
 		t.Fatalf("no connection: %v", err)
 	}
 }

@@ -14,8 +14,8 @@ import (
 )
 
 var (
-	// ErrNoPeer means that a connection carries no verified SPIFFE identity.
-	ErrNoPeer = errors.New("identity: the connection carries no SPIFFE identity")
+	// ErrAnonymous means that a connection carries no verified SPIFFE identity.
+	ErrAnonymous = errors.New("identity: the connection carries no SPIFFE identity")
 	// ErrExpired means that the peer's SVID is outside its validity period. It usually ended after
 	// the connection was made.
 	ErrExpired = errors.New("identity: the peer's SVID is outside its validity period; it must connect anew")
@@ -101,12 +101,12 @@ func PeerID(cs tls.ConnectionState) (spiffeid.ID, error) { return PeerIDAt(cs, t
 // PeerIDAt is PeerID at a given time.
 func PeerIDAt(cs tls.ConnectionState, now time.Time) (spiffeid.ID, error) {
 	if !cs.HandshakeComplete || len(cs.PeerCertificates) == 0 {
-		return spiffeid.ID{}, ErrNoPeer
+		return spiffeid.ID{}, ErrAnonymous
 	}
 	leaf := cs.PeerCertificates[0]
 	id, err := x509svid.IDFromCert(leaf)
 	if err != nil {
-		return spiffeid.ID{}, fmt.Errorf("%w: %w", ErrNoPeer, err)
+		return spiffeid.ID{}, fmt.Errorf("%w: %w", ErrAnonymous, err)
 	}
 	if now.After(leaf.NotAfter) || now.Before(leaf.NotBefore) {
 		return spiffeid.ID{}, fmt.Errorf("%w: %s", ErrExpired, id)

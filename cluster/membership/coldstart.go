@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 )
 
-// This file begins a cluster from a state that is kept elsewhere, after all peers have lost all
+// This file begins a cluster from a state in the archive, after all peers have lost all
 // data. As in forming, the peer with the lowest id coordinates:
 //
 //  1. It asks all other peers. Each must answer, be empty, have the same list of peers, and be
@@ -33,7 +33,7 @@ import (
 // The other peers need no record of this. An empty peer that finds a formed cluster joins it as a
 // learner.
 
-// ErrColdStart: the cluster cannot begin from the state that is kept elsewhere, or not all peers
+// ErrColdStart: the cluster cannot begin from the state in the archive, or not all peers
 // are configured for it. The text has the reason.
 var ErrColdStart = errors.New("the cluster is not restored")
 
@@ -122,7 +122,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return err
 	}
 	failpoint.Hit(failpoint.ClusterColdSeeded)
-	ms.cfg.Logger.Warn("the cluster begins with what was kept elsewhere", "cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
+	ms.cfg.Logger.Warn("the cluster begins with the state in the archive", "cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
 	return ms.start()
 }
 
@@ -151,7 +151,7 @@ func (ms *Members) allEmpty(ctx context.Context) error {
 		case !samePeers(r.GetPeers(), ms.formPeers()) && other == nil:
 			other = ms.differ(id, r)
 		case !r.GetColdStart() && other == nil:
-			other = fmt.Errorf("%w; peer %s has it not", ErrNotRestoring, id)
+			other = fmt.Errorf("%w; peer %s was started without it", ErrNotRestoring, id)
 		}
 		return nil
 	})

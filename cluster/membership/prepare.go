@@ -64,7 +64,7 @@ func (ms *Members) formFor(from string, req *peerpb.FormRequest) (peerpb.FormRes
 	}
 	// Configured for a restore, this peer does not become part of a new cluster.
 	if m == nil && ms.cfg.ColdStart {
-		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s has it not", ErrNotRestoring, from)
+		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without it", ErrNotRestoring, from)
 	}
 	if req.GetStep() == peerpb.FormRequest_STEP_READY {
 		if m == nil {

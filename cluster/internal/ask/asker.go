@@ -16,11 +16,11 @@ const (
 	maxIdle = 4
 	// maxDials is how many connections to a peer are made at once.
 	maxDials = 2
-	// rest is the pause after a failed dial. Questions in it fail at once.
-	rest = 50 * time.Millisecond
-	// latest is how long after the end of its question an answer may still arrive. Then the connection
+	// redialPause is the pause after a failed dial. Questions in it fail at once.
+	redialPause = 50 * time.Millisecond
+	// grace is how long after the end of its question an answer may still arrive. Then the connection
 	// is used again. On a link with long round trips, a new one would take longer than a question has.
-	latest = 5 * time.Second
+	grace = 5 * time.Second
 )
 
 // Asker asks other peers. It dials in the background, so that a question with little time left does
@@ -83,7 +83,7 @@ func (a *Asker) Ask(ctx context.Context, id string, q Question) (Answer, error) 
 		}
 		var late *lateError
 		if errors.As(err, &late) {
-			a.outlast(c, l, late.missing)
+			a.drainAnswer(c, l, late.missing)
 			break
 		}
 		_ = c.Close()
@@ -94,8 +94,8 @@ func (a *Asker) Ask(ctx context.Context, id string, q Question) (Answer, error) 
 	return Answer{}, err
 }
 
-// outlast waits for the rest of an answer that nobody needs any more, and keeps the connection.
-func (a *Asker) outlast(c net.Conn, l *line, missing int) {
+// drainAnswer waits for the rest of an answer that nobody needs any more, and keeps the connection.
+func (a *Asker) drainAnswer(c net.Conn, l *line, missing int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.life.Err() != nil {
@@ -103,7 +103,7 @@ func (a *Asker) outlast(c net.Conn, l *line, missing int) {
 		return
 	}
 	a.wg.Go(func() {
-		_ = c.SetDeadline(time.Now().Add(latest))
+		_ = c.SetDeadline(time.Now().Add(grace))
 		stop := context.AfterFunc(a.life, func() { _ = c.Close() })
 		_, err := io.CopyN(io.Discard, c, int64(missing))
 		if stop() && err == nil {
@@ -132,7 +132,7 @@ func (a *Asker) connection(ctx context.Context, id string, l *line) (net.Conn, e
 		return c, nil
 	default:
 	}
-	failed, err := a.more(id, l)
+	failed, err := a.startDial(id, l)
 	if err != nil {
 		return nil, err
 	}
@@ -146,8 +146,9 @@ func (a *Asker) connection(ctx context.Context, id string, l *line) (net.Conn, e
 	}
 }
 
-// more begins to dial, unless enough dials are under way. It returns the next failure of one of them.
-func (a *Asker) more(id string, l *line) (next *failure, err error) {
+// startDial begins to dial, unless enough dials are under way. It returns the next failure of one of
+// them.
+func (a *Asker) startDial(id string, l *line) (next *failure, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.err != nil && time.Now().Before(l.until) {
@@ -172,7 +173,7 @@ func (a *Asker) more(id string, l *line) (next *failure, err error) {
 			l.keep(c)
 			return
 		}
-		l.until = time.Now().Add(rest)
+		l.until = time.Now().Add(redialPause)
 		l.next.err = err
 		close(l.next.done)
 		l.next = newFailure()

@@ -37,8 +37,8 @@ func (e *ErrContradicted) Error() string {
 // Committed returns the greatest index that was recorded as committed.
 func (s *Log) Committed() uint64 { return s.committed.Load() }
 
-// KeepCommitted records durably that the entries up to index are committed. It never goes back.
-func (s *Log) KeepCommitted(index uint64) error {
+// RecordCommitted records durably that the entries up to index are committed. It never goes back.
+func (s *Log) RecordCommitted(index uint64) error {
 	s.keeping.Lock()
 	defer s.keeping.Unlock()
 	if index <= s.committed.Load() {
@@ -111,5 +111,5 @@ func (g *Guard) contradicted(e *ErrContradicted) error {
 		_, id := r.LeaderWithID()
 		e.Leader = string(id)
 	}
-	return errors.Join(e, g.data.Log.KeepCommitted(e.Committed))
+	return errors.Join(e, g.data.Log.RecordCommitted(e.Committed))
 }

@@ -68,7 +68,7 @@ func TestCommittedEntriesStay(t *testing.T) {
 			for i := range c.entries {
 				testkit.Must(t, data.Cache.StoreLog(&raft.Log{Index: i + 1, Term: 1, Type: raft.LogCommand}))
 			}
-			testkit.Must(t, data.Log.KeepCommitted(c.committed))
+			testkit.Must(t, data.Log.RecordCommitted(c.committed))
 			err = data.Guard(func(error) {}).Log().DeleteRange(c.lo, c.hi)
 			if stayed := errors.As(err, new(*ErrContradicted)); stayed != c.stay || err != nil && !stayed {
 				t.Errorf("%v", err)
