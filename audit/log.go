@@ -41,7 +41,7 @@ type Log struct {
 	at       Anchor     // count and hash of the last chained record
 	begun    bool       // Open found no record
 	chunks   []chunk    // chained but unwritten records; the last chunk accepts more
-	pending  int        // bytes in chunks
+	pending  int        // bytes in chunks, and in the write in progress
 	size     int64      // size of the current file after the chunks are written
 	anchored uint64     // count at the last anchor
 	failed   error      // permanent error: a failed fsync, or the log is closed
@@ -296,26 +296,27 @@ func (l *Log) flush(durable bool) error {
 func (l *Log) write() error {
 	l.mu.Lock()
 	chunks := l.chunks
-	l.chunks, l.pending = nil, 0
+	l.chunks = nil
 	failed := l.failed
 	l.mu.Unlock()
 	if failed != nil {
 		return failed
 	}
+	written := 0
 	for i := range chunks {
 		if err := l.writeChunk(&chunks[i]); err != nil {
 			l.mu.Lock() // keep the rest, in order, for the next attempt
 			l.chunks = append(chunks[i:], l.chunks...)
-			for _, c := range chunks[i:] {
-				l.pending += len(c.bytes)
-			}
+			l.pending -= written
 			l.stalled = fmt.Errorf("the audit log cannot be written: %w", err)
 			err = l.stalled
 			l.mu.Unlock()
 			return err
 		}
+		written += len(chunks[i].bytes)
 	}
 	l.mu.Lock()
+	l.pending -= written
 	l.stalled = nil
 	l.mu.Unlock()
 	return nil

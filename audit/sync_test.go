@@ -5,6 +5,7 @@ import (
 	"io"
 	"os"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -114,11 +115,18 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	const size = 32 << 10
-	for range 2 * maxPending / size {
-		if err := l.Append(Record{Detail: strings.Repeat("x", size)}, false); err == nil {
-			t.Fatal("a record that could not be written was acknowledged")
-		}
+	var callers sync.WaitGroup
+	for range 8 {
+		callers.Go(func() {
+			large := Record{Detail: strings.Repeat("x", size)}
+			for range 2000 {
+				if err := l.Append(large, false); err == nil {
+					t.Error("a record that could not be written was acknowledged")
+				}
+			}
+		})
 	}
+	callers.Wait()
 	kept := l.Count()
 	if kept > 1+maxPending/size {
 		t.Errorf("%d records wait", kept)
