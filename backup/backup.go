@@ -76,8 +76,10 @@ type Config struct {
 	// Leader returns the leader's id and the state of its archive. They are empty and nil if no
 	// leader is known.
 	Leader func() (id string, archive *client.ArchiveStatus)
-	Now    func() time.Time
-	Logger *slog.Logger
+	// MayChangeKeys returns an error if a serving peer could not open a new keyring.
+	MayChangeKeys func() error
+	Now           func() time.Time
+	Logger        *slog.Logger
 }
 
 // Backup manages the archive at one peer. It is safe for concurrent use.

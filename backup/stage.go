@@ -175,6 +175,9 @@ func (r *liveRestore) archived(ctx context.Context, index uint64) error {
 // because keys may have been pruned.
 func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) error {
 	for try := 1; ; try++ {
+		if err := r.awaitRootKey(); err != nil {
+			return err
+		}
 		replaces := sha256.Sum256(r.state.Keyring)
 		set := r.state.Committed.ID
 		result, err := r.propose(ctx, &fsmpb.Command{Basis: replica.Basis(r.state.Generation), Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
@@ -194,6 +197,17 @@ func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) err
 			return err
 		}
 		if err := r.renew(ctx); err != nil {
+			return err
+		}
+	}
+}
+
+// awaitRootKey waits briefly until every serving peer can open the keyring of the commit. After a
+// rekey, that usually takes a moment.
+func (r *liveRestore) awaitRootKey() error {
+	for try := 1; ; try++ {
+		err := r.b.cfg.MayChangeKeys()
+		if err == nil || try == commitTries || !pause.For(r.b.life, time.Second) {
 			return err
 		}
 	}

@@ -26,11 +26,22 @@ func (c *Custody) RotateKeys(ctx context.Context, q client.RotateRequest) error 
 		}
 	}
 	ledger := pinned{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
-	if late, _ := c.behind(); len(late) > 0 {
-		return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Reason: "rekey_unfinished",
-			Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key first, or would be sealed by this; keys are then rotated without being asked"}
+	if err := c.MayChangeKeys(); err != nil {
+		return err
 	}
 	return replica.KeyringError(c.seal.Rotate(ctx, ledger, list))
+}
+
+// MayChangeKeys returns an error while a serving peer lacks the committed root key. A rotation or a
+// restore would seal that peer, because it cannot open the keys that they bring.
+func (c *Custody) MayChangeKeys() error {
+	late, _ := c.behind()
+	if len(late) == 0 {
+		return nil
+	}
+	return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Reason: "rekey_unfinished",
+		Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key from the Keepers first, or would be sealed by this; " +
+			"nothing was changed: see 'spikectl status', and ask again when the peer has the key or is sealed"}
 }
 
 // PruneKeys permanently deletes archived keys.

@@ -24,8 +24,8 @@ func (l ledger) State(ctx context.Context) (seal.State, error) {
 	return replica.SealState(view), nil
 }
 
-// pinned is a ledger that shows only states with one committed share set. A rotation uses it, because
-// its check of the members holds for that set alone.
+// pinned is a ledger that refuses states in which another share set is committed. A rotation uses it,
+// because its check of the members holds for one set alone.
 type pinned struct {
 	ledger
 	set []byte

@@ -216,3 +216,41 @@ func TestRestorePlanDuringARotation(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// A restore would seal a peer that lacks the new root key. So it is refused while that peer serves.
+func TestRestoreAfterAnUnfinishedRekey(t *testing.T) {
+	t.Parallel()
+	var gates []*gate
+	dir, gating := t.TempDir(), gated(t, 2, &gates)
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
+		gating(i, cfg)
+		cfg.Archive = "file://" + dir
+	}})
+	super := c.Client(nodetest.Role("superuser"), 0)
+	put(t, super, "a", "first")
+	shipped(t, c, archiveOf(t, dir))
+	plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	put(t, super, "a", "second")
+	for _, g := range gates {
+		g.close(true)
+	}
+	if err := super.Rekey(ctx, client.RekeyRequest{}); err != nil {
+		t.Fatal(err)
+	}
+	confirm := client.RestoreArchiveRequest{Confirm: plan.Code}
+	if _, err := super.RestoreArchive(ctx, confirm, nil); reason(err) != "rekey_unfinished" {
+		t.Fatal(err)
+	}
+	if v := get(t, c.Client(nodetest.Role("superuser"), 2), "a"); v != "second" {
+		t.Fatal(v)
+	}
+	if err := super.Seal(ctx, "nexus-3"); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := super.RestoreArchive(ctx, confirm, nil); err != nil || get(t, super, "a") != "first" {
+		t.Error(err)
+	}
+}

@@ -54,6 +54,16 @@ func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 	}
 }
 
+// If the answer to a change is lost, a failed read afterwards must not make it look refused.
+func TestUnknownOutcomeStaysUnknown(t *testing.T) {
+	t.Parallel()
+	w, lost := newWorld(t, 3, 2), errors.New("the answer was lost")
+	w.afterCommit = func() error { return lost }
+	if err := w.first.Rotate(t.Context(), &unreadable{w.ledger, 1}, seal.Rotatable); !errors.Is(err, lost) || errors.Is(err, errUnreadable) {
+		t.Error(err)
+	}
+}
+
 // A new cluster leaves the Keepers of another one alone, and names them.
 func TestInitialiseWithKeepersOfAnotherCluster(t *testing.T) {
 	t.Parallel()

@@ -127,8 +127,7 @@ func ringOf(rings *[]*sealpb.Ring, p Purpose) *sealpb.Ring {
 	return r
 }
 
-// changeAttempts bounds the attempts to change the keyring. Each lost attempt is the success of
-// another change.
+// changeAttempts bounds the attempts to change the keyring.
 const changeAttempts = 8
 
 // errOvertaken means that the ledger refused a keyring, because the state has changed since it was
@@ -202,7 +201,7 @@ func (s *Seal) changeOnce(ctx context.Context, ledger Ledger, edit func(State, *
 	case errors.Is(err, ErrSuperseded), errors.Is(err, ErrPending), errors.Is(err, ErrOperatorSealed):
 		return errOvertaken // the next attempt finds a seal or a pending set that is still there
 	}
-	return fmt.Errorf("seal: replacing the keyring: %w", errors.Join(err, readErr))
+	return fmt.Errorf("seal: replacing the keyring: %w", err) // readErr says nothing about the outcome
 }
 
 // Epochs lists the keys of the state's keyring by purpose: newest first, archived ones last.

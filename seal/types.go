@@ -126,7 +126,7 @@ type Ledger interface {
 	// Begin makes set the pending one and replaces any other. It fails with ErrSuperseded if the id
 	// of the committed set is not supersedes; zero means that none is committed. Begin, Commit and
 	// Replace fail with ErrOperatorSealed if generation is not that of the state. Then an operator
-	// has sealed or unsealed the cluster since the caller read the state.
+	// has sealed, unsealed or restored the cluster since the caller read the state.
 	Begin(ctx context.Context, set ShareSet, supersedes [16]byte, generation uint64) error
 	// Commit makes the pending set the committed one, together with the keyring under its root key.
 	// It fails with ErrSuperseded if that set is not pending.
