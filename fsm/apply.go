@@ -66,12 +66,12 @@ func (a *applier) command(b []byte, s shape) *fsmpb.Result {
 		return a.reject(nil, fsmpb.Code_INVALID, bad)
 	}
 	switch c.Op.(type) {
-	case *fsmpb.Command_Found, *fsmpb.Command_RaiseLevel: // these two set the level of the cluster
+	case *fsmpb.Command_Found: // sets the level of the cluster
 	default:
 		switch {
 		case len(a.clusterID) == 0:
 			return a.reject(c, fsmpb.Code_NOT_FOUNDED, "")
-		case c.Level > a.level:
+		case c.Level > a.level && c.GetRaiseLevel() == nil:
 			return a.reject(c, fsmpb.Code_LEVEL_TOO_LOW, "")
 		}
 	}

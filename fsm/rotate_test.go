@@ -44,3 +44,19 @@ func TestResealIsNoChange(t *testing.T) {
 	want(t, do(t, m, reseal(resealed("a", a, 1, "x"))), fsmpb.Code_SEALED)
 	want(t, do(t, m, replace(1, "sealed keyring", "x", 2)), fsmpb.Code_SEALED)
 }
+
+// A stale ciphertext never replaces a record, also beside a current one.
+func TestResealSkipsWhatChanged(t *testing.T) {
+	t.Parallel()
+	m := after(t, put("a", 0, 1, "x"), put("a", 2, 2, "x"), putPolicy("p", 0, "x"))
+	current := resealed("a", 3, 1, "x")
+	hash := second(m.View().Hashes())
+	for c, n := range map[*fsmpb.Command]uint64{
+		resealPolicy("p", 3, "y"): 0, resealPolicy("p", 5, "y"): 0, resealPolicy("gone", 4, "y"): 0,
+		reseal(current, resealed("a", 2, 2, "y")): 1, reseal(current, resealed("gone", 3, 2, "y")): 1,
+	} {
+		if r := do(t, m, c); r.Code != fsmpb.Code_OK || r.Resealed != n || second(m.View().Hashes()) != hash {
+			t.Error(c, r)
+		}
+	}
+}

@@ -241,3 +241,15 @@ func TestSnapshotWriteError(t *testing.T) {
 type failing struct{ err error }
 
 func (f failing) Write([]byte) (int, error) { return 0, f.err }
+
+// A state without an identity has no level of its own and no write ids, or Restore would refuse it.
+func TestNoRaiseBeforeFounding(t *testing.T) {
+	t.Parallel()
+	for _, c := range []*fsmpb.Command{raise(newer), with(1, 0, raise(fsm.FirstLevel))} {
+		m := fsm.New(fsm.Options{Level: newer})
+		r := do(t, m, c)
+		if err := m.Restore(bytes.NewReader(snapshot(t, m.View()))); err != nil || r.Code != fsmpb.Code_NOT_FOUNDED {
+			t.Error(r.Code, err)
+		}
+	}
+}

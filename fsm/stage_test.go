@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"math/bits"
 	"slices"
 	"strings"
 	"testing"
@@ -398,5 +399,64 @@ func TestDifferenceOfPolicies(t *testing.T) {
 		if d := with(7).DifferenceTo(with(time)); d.Policies != (fsm.Changes{Change: changes}) {
 			t.Errorf("written at 7 and %d: %+v", time, d.Policies)
 		}
+	}
+}
+
+// A restore commits only the announced records.
+func TestRestoreKeepsToItsAnnouncement(t *testing.T) {
+	t.Parallel()
+	from := after(t, put("a", 0, 1, "x"), putPolicy("p", 0, "x")).View()
+	for field := range 3 {
+		for count, code := range map[uint64]fsmpb.Code{0: fsmpb.Code_INVALID, 2: fsmpb.Code_OK} {
+			c := beginRestore(1, from)
+			b := c.GetBeginRestore()
+			*[]*uint64{&b.Secrets, &b.Versions, &b.Policies}[field] = count
+			m := after(t, begin(1, nil), commit(1), c)
+			want(t, do(t, m, chunks(1, from, 1<<20)[0]), code)
+			want(t, do(t, m, commitRestore(1, from, m)), fsmpb.Code_INVALID)
+			if s, _ := m.View().Staged(); s.Records != count || s.Expected != b.Secrets+b.Policies {
+				t.Error(s)
+			}
+		}
+	}
+	other := after(t, put("a", 0, 1, "y"), putPolicy("p", 0, "x")).View()
+	m := after(t, begin(1, nil), commit(1), beginRestore(1, from), chunks(1, other, 1<<20)[0])
+	want(t, do(t, m, commitRestore(1, from, m)), fsmpb.Code_INVALID)
+
+	// A secret that was announced to continue must do so.
+	from = after(t, put("a", 0, 1, "x")).View()
+	open := chunks(1, from, 1<<20)[0]
+	open.GetRestoreChunk().Partial = true
+	m = after(t, begin(1, nil), commit(1), beginRestore(1, from), open)
+	want(t, do(t, m, commitRestore(1, from, m)), fsmpb.Code_INVALID)
+	if r := do(t, m, chunks(1, other, 1)[1]); r.Reason != "a secret is not whole" {
+		t.Error(r)
+	}
+}
+
+// Each of three secrets is in one state, in both, or in none.
+func TestDifferenceOfSecrets(t *testing.T) {
+	t.Parallel()
+	var views []*fsm.View
+	for set := range 8 {
+		m := after(t, at(1, put("0", 0, 1, "x")), at(2, put("1", 0, 1, "x")), at(3, put("2", 0, 1, "x")))
+		for i := range uint64(3) {
+			if set>>i&1 == 0 {
+				want(t, do(t, m, purge(fmt.Sprint(i), i+2)), fsmpb.Code_OK)
+			}
+		}
+		views = append(views, m.View())
+	}
+	count := func(set int) uint64 { return uint64(bits.OnesCount(uint(set))) }
+	for a, from := range views {
+		for b, to := range views {
+			wanted := fsm.Difference{Secrets: fsm.Changes{Appear: count(b &^ a), Vanish: count(a &^ b)}, Newest: int64(bits.Len(uint(a)))}
+			if got := from.DifferenceTo(to); got != wanted {
+				t.Errorf("from %03b to %03b: %+v", a, b, got)
+			}
+		}
+	}
+	if d := views[1].DifferenceTo(after(t, put("0", 0, 1, "x")).View()); d.Secrets != (fsm.Changes{Change: 1}) {
+		t.Error(d)
 	}
 }

@@ -212,3 +212,16 @@ func TestViewsRangeInTokenOrder(t *testing.T) {
 		break // a caller may stop early
 	}
 }
+
+func TestOtherObserversStay(t *testing.T) {
+	t.Parallel()
+	m := founded(t, nil)
+	var calls [2]int
+	_, stop := m.Observe(changed(func(fsm.Delta) { calls[0]++ }))
+	m.Observe(changed(func(fsm.Delta) { calls[1]++ }))
+	stop()
+	do(t, m, put("a", 0, 1, "x"))
+	if calls != [2]int{0, 1} {
+		t.Error(calls)
+	}
+}

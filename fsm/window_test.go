@@ -208,3 +208,14 @@ func TestRefusalsPushOutNoResult(t *testing.T) {
 	}
 	equal(t, m.View(), restored.View())
 }
+
+func TestReplayAtTheFloor(t *testing.T) {
+	t.Parallel()
+	v := after(t, putSettings(1, &fsmpb.Settings{WindowEntries: 1}), with(1, 2, anchor("n", 1)), with(2, 2, anchor("n", 2))).View()
+	if r := v.Replay(restoreID(1), []byte{1}, 2); r.GetCode() != fsmpb.Code_WINDOW_EXPIRED {
+		t.Error("below the floor:", r)
+	}
+	if r := v.Replay(restoreID(3), []byte{3}, 3); r != nil {
+		t.Error("at the floor:", r)
+	}
+}
