@@ -2,6 +2,7 @@ package store
 
 import (
 	"strings"
+	"time"
 
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -66,4 +67,15 @@ func FeedOf(n, path int) (kept, bytes int, whole bool) {
 func Indexes(s *Store) []any {
 	p := s.public.Load()
 	return []any{p.paths.Items(), p.expiries.Items(), p.damaged}
+}
+
+// NewBudget returns a function that takes one refusal from a new budget.
+func NewBudget() func(identity string, now time.Time) bool { return new(budget).take }
+
+// WaitDuring has a waiter for path while meanwhile runs. It returns the index up to which nothing
+// changed at path.
+func WaitDuring(s *Store, path string, meanwhile func()) uint64 {
+	w, _ := s.wait(scope{path, false}, func(secret.Path) bool { return true }, s.public.Load())
+	meanwhile()
+	return s.watchers.leave(w)
 }
