@@ -54,3 +54,47 @@ func TestBodiesAreMeasuredFirst(t *testing.T) {
 		}
 	}
 }
+
+// Each rule for bodies refuses by itself, and each limit is exact.
+func TestRulesOfBodies(t *testing.T) {
+	t.Parallel()
+	deep := func(key string, n int) string {
+		return `{"` + key + `":` + strings.Repeat("[", n-1) + strings.Repeat("]", n-1) + "}"
+	}
+	list := func(n int) string { return "[" + strings.Repeat("0,", n-1) + "0]" }
+	seven := `{"values":[` + strings.Repeat(list(1024)+",", 7)
+	commas := strings.Repeat(",", 1024)
+	check := func(body string, strict bool, why string) {
+		t.Helper()
+		var v struct {
+			A, Values any
+			N         int
+		}
+		err := api.Decode([]byte(body), &v, strict)
+		if (err == nil) != (why == "") || err != nil && !strings.Contains(err.Error(), why) {
+			t.Errorf("%.40q, strict %v: %v, want %q", body, strict, err, why)
+		}
+	}
+	for why, bodies := range map[string][]string{
+		"": {`{}`, deep("a", 8), deep("values", 40), seven + list(1024) + "]}", `{"a":"\"` + commas + `"}`,
+			`{"a":["a","a","a"]}`, `{"a":"a","values":{"k":1,"K":2},"n":1}`},
+		"nested too deeply": {deep("a", 9), deep("values", 41)},
+		"too many elements": {seven + list(1024) + ",0]}", "{" + commas, `{"":[],"\\":` + list(1025) + "}"},
+		"is empty":          {"", " "},
+		"not valid UTF-8":   {"{\"a\":\"\xff\"}"},
+		"not valid JSON":    {",", "]", "{", `{"a`, `{"a":`, `{"values":}`, `{"values":[1,]}`},
+		"not a JSON object": {"[]", "null", "1,2"},
+		"something follows": {"{}{}", "{}x", "{}" + list(1025)},
+		"a key twice":       {`{"a":1,"A":1}`, `{"a":[{}],"a":1}`, `{"values":1,"valueſ":1}`, `{"a":{"k":1,"k":1}}`},
+		"not have the form": {`{"n":"x"}`, `{"n":1e999}`},
+	} {
+		for _, body := range bodies {
+			check(body, true, why)
+			check(body, false, why)
+		}
+	}
+	for body, why := range map[string]string{`{"b":1}`: "does not know", `{"a":{"k":1,"K":1}}`: "a key twice"} {
+		check(body, true, why)
+		check(body, false, "")
+	}
+}

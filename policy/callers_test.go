@@ -19,7 +19,7 @@ func TestSelectionsAreBounded(t *testing.T) {
 		kept++
 		return true
 	})
-	if kept == 0 || kept > maxCallers {
-		t.Errorf("%d selections are kept, the limit is %d", kept, maxCallers)
+	if kept != 4096 {
+		t.Errorf("%d selections are kept, want 4096", kept)
 	}
 }

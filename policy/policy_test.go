@@ -342,3 +342,26 @@ func FuzzRegexpMatchesWholeNames(f *testing.F) {
 		}
 	})
 }
+
+func TestPoliciesGoByName(t *testing.T) {
+	t.Parallel()
+	every := secret.Pattern{Kind: secret.Glob, Text: "**"}
+	named := func(name string, p secret.Permission) *policy.Compiled { return compiled(t, name, every, every, p) }
+	s := policy.NewSet(named("c", secret.Read), named("d", secret.Read), named("b", secret.List)).
+		With([]*policy.Compiled{named("c", secret.List), named("a", secret.List)}, []string{"d"})
+	if p, ok := s.Get("c"); !ok || p.Permissions != secret.List {
+		t.Error("replaced:", p, ok)
+	}
+	if _, ok := s.Get("d"); ok {
+		t.Error("a dropped policy exists")
+	}
+	if l := s.List(); len(l) != 3 || l[0].Name+l[1].Name+l[2].Name != "abc" {
+		t.Error(l)
+	}
+	if d := s.Decide(app("x"), secret.List, "x"); d.By != "policy a" {
+		t.Error(d)
+	}
+	if l := s.Listed(secret.Caller{ID: "x", Role: secret.RoleNexus}); len(l) != 0 {
+		t.Error("policies let a peer list", l)
+	}
+}
