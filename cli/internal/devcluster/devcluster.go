@@ -27,6 +27,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"syscall"
 )
 
 const (
@@ -72,6 +73,7 @@ const (
 	portStore   // of store i
 	portS3      // of the gateway, with i = 1
 	portControl // likewise
+	portClaim   // held by the supervisor: see claimPorts
 	portStep    = 10
 )
 
@@ -125,8 +127,11 @@ func (e *PortTakenError) Error() string {
 func (s Shape) checkPorts() error {
 	for _, p := range s.ports() {
 		l, err := net.Listen("tcp", p[0])
-		if err != nil {
+		if errors.Is(err, syscall.EADDRINUSE) {
 			return &PortTakenError{Address: p[0], Use: p[1], Base: s.BasePort}
+		}
+		if err != nil {
+			return fmt.Errorf("the port for %s cannot be opened: %w", p[1], err)
 		}
 		l.Close()
 	}

@@ -330,6 +330,25 @@ func TestHome(t *testing.T) {
 	}
 }
 
+// Clusters that look for free ports never get the same ones, although no process listens on them yet.
+// The test is not parallel, because its probes could disturb a cluster that restarts.
+func TestFreePortsAreGivenOnce(t *testing.T) {
+	given := map[string]bool{}
+	for range 50 {
+		h, err := openHome(options(t, new(words)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer h.close()
+		for _, p := range h.shape.ports() {
+			if given[p[0]] {
+				t.Fatalf("%s was given twice", p[0])
+			}
+			given[p[0]] = true
+		}
+	}
+}
+
 func TestTakenPortIsNamed(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

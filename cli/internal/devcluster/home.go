@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -18,10 +19,11 @@ var ErrRunning = errors.New("a development cluster runs there already")
 
 // home is the directory of a cluster, locked by this process.
 type home struct {
-	dir   string // absolute
-	lock  *os.File
-	shape Shape
-	fresh bool // the directory held no cluster before
+	dir    string // absolute
+	lock   *os.File
+	shape  Shape
+	fresh  bool           // the directory held no cluster before
+	claims []net.Listener // ports that mark the range of this cluster
 }
 
 // openHome locks the directory for this process, and determines the cluster's shape.
@@ -65,7 +67,10 @@ func (h *home) path(parts ...string) string {
 	return filepath.Join(append([]string{h.dir}, parts...)...)
 }
 
-func (h *home) close() { h.lock.Close() }
+func (h *home) close() {
+	h.releasePorts()
+	h.lock.Close()
+}
 
 func (h *home) settle(o Options) error {
 	old, exists, err := readShape(h.dir)
@@ -131,6 +136,7 @@ func (h *home) settlePorts() error {
 		if s.BasePort < 1024 || s.BasePort+portStep*maxProcesses > 65535 {
 			return errors.New("--base-port is between 1024 and 65400, or 0 to find free ports")
 		}
+		_ = h.claimPorts() // the user chose this range, and the cluster works without a claim
 		return s.checkPorts()
 	}
 	// Use ports below the usual range for outgoing connections. A port from that range could be
@@ -138,11 +144,34 @@ func (h *home) settlePorts() error {
 	var err error
 	for range 50 {
 		s.BasePort = 20000 + portStep*rand.IntN(1100)
-		if err = s.checkPorts(); err == nil {
-			return nil
+		if err = h.claimPorts(); err == nil {
+			if err = s.checkPorts(); err == nil {
+				return nil
+			}
 		}
+		h.releasePorts()
 	}
 	return fmt.Errorf("no free range of ports was found: %w", err)
+}
+
+// claimPorts holds a spare port in each group of ten that the cluster uses. So another cluster that
+// looks for free ports passes this range, even while its processes are down.
+func (h *home) claimPorts() error {
+	for i := range max(h.shape.Peers, h.shape.Keepers, len(stores)) {
+		l, err := net.Listen("tcp", h.shape.address(i+1, portClaim))
+		if err != nil {
+			return err
+		}
+		h.claims = append(h.claims, l)
+	}
+	return nil
+}
+
+func (h *home) releasePorts() {
+	for _, l := range h.claims {
+		l.Close()
+	}
+	h.claims = nil
 }
 
 // maxSocketDir is the longest path of a directory for sockets. It leaves room for the
