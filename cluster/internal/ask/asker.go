@@ -94,7 +94,7 @@ func (a *Asker) Ask(ctx context.Context, id string, q Question) (Answer, error) 
 	return Answer{}, err
 }
 
-// drainAnswer waits for the rest of an answer that nobody needs any more, and keeps the connection.
+// drainAnswer reads the rest of an answer after its caller has left, and keeps the connection.
 func (a *Asker) drainAnswer(c net.Conn, l *line, missing int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
