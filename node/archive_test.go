@@ -26,8 +26,9 @@ func archiveOf(t *testing.T, dir string) *snapshot.Archive {
 	return a
 }
 
-// shipped waits until the archive has everything that any peer has applied.
-func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) {
+// shipped waits until the archive has everything that any peer has applied, and returns that
+// index. The peers may be further by then, because the leader writes entries of its own.
+func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 {
 	t.Helper()
 	want := uint64(0)
 	for i := range 3 {
@@ -47,6 +48,7 @@ func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) {
 		}
 		return nil
 	})
+	return want
 }
 
 // Every peer, every Keeper and every disk is lost. The archive and the recovery shares restore

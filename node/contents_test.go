@@ -67,8 +67,7 @@ func TestContentsStay(t *testing.T) {
 		}
 	}
 	check("written")
-	shipped(t, c, a)
-	then := newest(c)
+	then := shipped(t, c, a)
 	rotate(t, super, "data")
 	nodetest.Eventually(t, "no key is retired", func() error { return noneRetired(super) })
 	check("rotated")

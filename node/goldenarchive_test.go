@@ -76,8 +76,7 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	var want golden
 	note := func() {
 		t.Helper()
-		shipped(t, c, a)
-		want.States = append(want.States, goldenState{Index: c.Node(0).Applied()})
+		want.States = append(want.States, goldenState{Index: shipped(t, c, a)})
 	}
 	note()
 	for i := range 12 {

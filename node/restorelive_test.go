@@ -54,8 +54,7 @@ func TestRestoreLive(t *testing.T) {
 	if _, err := super.PutPolicy(ctx, client.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a/"), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
-	shipped(t, c, a)
-	then := newest(c)
+	then := shipped(t, c, a)
 	for i := range 10 {
 		put(t, super, fmt.Sprintf("a/%d", i), "second")
 	}
@@ -138,14 +137,6 @@ func TestRestoreLive(t *testing.T) {
 	}
 }
 
-// newest returns the highest index that any peer has applied.
-func newest(c *nodetest.Cluster) (index uint64) {
-	for i := range 3 {
-		index = max(index, c.Node(i).Applied())
-	}
-	return index
-}
-
 // A client lost the connection to the peer that does its restore, and asks another peer with
 // the same code. If the first peer has completed the restore, the second one says so. It must
 // not claim that nothing was changed.
@@ -156,8 +147,7 @@ func TestRestoreLiveUnderOneCodeTwice(t *testing.T) {
 	super := c.Client(nodetest.Role("superuser"))
 	rotate(t, super, "audit-path")
 	put(t, super, "a", "first")
-	shipped(t, c, archiveOf(t, dir))
-	then := newest(c)
+	then := shipped(t, c, archiveOf(t, dir))
 	put(t, super, "a", "second")
 	plan, err := c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
 	if err != nil {

@@ -156,9 +156,8 @@ func TestRestoreLiveUnderLoad(t *testing.T) {
 	for _, path := range []string{"pair/x", "pair/y"} {
 		put(t, super, path, "archived")
 	}
-	shipped(t, c, a)
+	then := shipped(t, c, a)
 	data := equalHashes(t, c, 0, 1, 2)
-	then := newest(c)
 	large(t, super, "later ")
 	load := &pairs{t: t, stop: make(chan struct{})}
 	load.done.Go(func() { load.write(c.Client(nodetest.Role("superuser"), 0, 1, 2)) })
@@ -255,8 +254,7 @@ func TestRestoreLiveAfterRotations(t *testing.T) {
 	t.Parallel()
 	c, a, super := archiving(t)
 	large(t, super, "archived ")
-	shipped(t, c, a)
-	then := newest(c)
+	then := shipped(t, c, a)
 	large(t, super, "later ")
 	limited := client.Quota{Path: "large", MaxSecrets: records}
 	if _, err := super.PutQuota(ctx, limited); err != nil {
@@ -357,8 +355,7 @@ func TestRestoreLiveRefuses(t *testing.T) {
 	rotate(t, super, "audit-path")
 	a := archiveOf(t, dir)
 	large(t, super, "archived ")
-	shipped(t, c, a)
-	then := newest(c)
+	then := shipped(t, c, a)
 	put(t, super, "large/0", "later")
 	shipped(t, c, a)
 	plan := func() client.RestorePlan {

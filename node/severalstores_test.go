@@ -114,8 +114,7 @@ func TestSeveralStores(t *testing.T) {
 			rotate(t, super, "audit-path") // succeeds once the level has risen
 			put(t, super, "a", "first")
 			saved(t, super, 2)
-			shipped(t, c, a)
-			then := newest(c)
+			then := shipped(t, c, a)
 
 			way.start(t, dirs[0])
 			if d := drilled(t, c.Client(nodetest.Role("superuser"), c.Leader())); !d.OK {
