@@ -5,6 +5,7 @@ package process
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -17,6 +18,9 @@ import (
 // StopPatience is how long a process may take to stop after a request. It is slightly longer than a
 // peer's own limit.
 const StopPatience = 18 * time.Second
+
+// ErrNotRunning is wrapped by the error of a call that needs a running process.
+var ErrNotRunning = errors.New("does not run")
 
 // State is the state of a process.
 type State string
@@ -178,7 +182,7 @@ func (c *Child) send(s syscall.Signal) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cmd == nil {
-		return fmt.Errorf("%s does not run", c.Name)
+		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
 	return c.cmd.Process.Signal(s)
 }
@@ -187,7 +191,7 @@ func (c *Child) send(s syscall.Signal) error {
 func (c *Child) Stop(hurry <-chan struct{}) error {
 	ended := c.signal(syscall.SIGTERM, Stopped)
 	if ended == nil {
-		return fmt.Errorf("%s does not run", c.Name)
+		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
 	select {
 	case <-ended:
@@ -195,15 +199,20 @@ func (c *Child) Stop(hurry <-chan struct{}) error {
 	case <-hurry:
 	case <-time.After(StopPatience):
 	}
-	return c.Kill()
+	c.signal(syscall.SIGKILL, Killed) // the process may have ended by now
+	return c.awaitKill(ended)
 }
 
 // Kill ends the process at once.
 func (c *Child) Kill() error {
 	ended := c.signal(syscall.SIGKILL, Killed)
 	if ended == nil {
-		return fmt.Errorf("%s does not run", c.Name)
+		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
+	return c.awaitKill(ended)
+}
+
+func (c *Child) awaitKill(ended <-chan struct{}) error {
 	select {
 	case <-ended:
 		return nil
@@ -216,12 +225,8 @@ func (c *Child) Kill() error {
 func (c *Child) KillAnd(do func() error) error {
 	c.still.Lock()
 	defer c.still.Unlock()
-	if _, _, runs := c.Running(); runs {
-		if err := c.Kill(); err != nil {
-			if _, _, runs := c.Running(); runs {
-				return err
-			}
-		}
+	if err := c.Kill(); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
 	}
 	return do()
 }

@@ -1,6 +1,7 @@
 package process_test
 
 import (
+	"errors"
 	"os/exec"
 	"path/filepath"
 	"sync/atomic"
@@ -51,5 +52,28 @@ func TestKillAnd(t *testing.T) {
 		if err := c.KillAnd(func() error { return nil }); err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+// Stop succeeds when the process ends just before it would be killed.
+func TestStopWhileTheProcessEnds(t *testing.T) {
+	t.Parallel()
+	spawner := process.NewSpawner()
+	t.Cleanup(spawner.Close)
+	hurry := make(chan struct{})
+	c := &process.Child{Name: "sleep", Binary: "/bin/sleep", Args: []string{"1000"}, LogFile: filepath.Join(t.TempDir(), "log"), Spawner: spawner}
+	c.Changed = func() {
+		if _, _, runs := c.Running(); !runs {
+			hurry <- struct{}{}
+		}
+	}
+	if err := c.Start(); err != nil {
+		t.Fatal(err)
+	}
+	if err := c.Stop(hurry); err != nil || c.Info().State != process.Stopped {
+		t.Errorf("it is %s: %v", c.Info().State, err)
+	}
+	if err := c.Stop(nil); !errors.Is(err, process.ErrNotRunning) {
+		t.Errorf("a second stop: %v", err)
 	}
 }

@@ -13,6 +13,8 @@ import (
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
+
+	"github.com/spike-ha/spike-ha/internal/process"
 )
 
 // ErrLogsDiffer means that the Raft logs of two peers contradict each other.
@@ -138,8 +140,8 @@ func (c *Cluster) SameLogs(applied uint64) (failed error) {
 	var dirs []string
 	for i, p := range c.peers {
 		p.Thaw()
-		if _, _, runs := p.Running(); runs {
-			failed = errors.Join(failed, p.Kill())
+		if err := p.Kill(); !errors.Is(err, process.ErrNotRunning) {
+			failed = errors.Join(failed, err)
 		}
 		dirs = append(dirs, c.DataDir(i))
 	}

@@ -78,6 +78,9 @@ func options(t *testing.T, w *words) Options {
 
 // fake creates programs that are shell scripts.
 func fake(t *testing.T, nexus, keeper string) string {
+	// A process that another test starts now would inherit the open file, which then cannot be executed.
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
 	dir := t.TempDir()
 	for name, body := range map[string]string{"nexus": nexus, "keeper": keeper} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte("#!/bin/sh\n"+body+"\n"), 0o700); err != nil {
@@ -291,7 +294,7 @@ func TestProcessesOfACrashedSupervisorAreEnded(t *testing.T) {
 }
 
 func TestHome(t *testing.T) {
-	t.Parallel()
+	// Not parallel: another test could take the ports while the home is closed.
 	var w words
 	o := options(t, &w)
 	o.Peers = 5
@@ -367,7 +370,7 @@ func TestTakenPortIsNamed(t *testing.T) {
 }
 
 func TestSocketsOfALongDirectoryAreElsewhere(t *testing.T) {
-	t.Parallel()
+	// Not parallel: another test could take the ports while the home is closed.
 	var w words
 	o := options(t, &w)
 	o.Dir = filepath.Join(t.TempDir(), strings.Repeat("long", 30))

@@ -262,9 +262,11 @@ func stopAll(children []*process.Child, hurry <-chan struct{}) error {
 	errs := make([]error, len(children))
 	var wait sync.WaitGroup
 	for i, c := range children {
-		if c.Info().State == process.Running {
-			wait.Go(func() { errs[i] = c.Stop(hurry) })
-		}
+		wait.Go(func() {
+			if err := c.Stop(hurry); !errors.Is(err, process.ErrNotRunning) {
+				errs[i] = err
+			}
+		})
 	}
 	wait.Wait()
 	return errors.Join(errs...)

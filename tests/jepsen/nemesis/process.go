@@ -13,8 +13,8 @@ import (
 // down kills the processes that run. Another fault may have stopped some of them already.
 func down(list ...*process.Child) (failed error) {
 	for _, p := range list {
-		if _, _, runs := p.Running(); runs {
-			failed = errors.Join(failed, p.Kill())
+		if err := p.Kill(); !errors.Is(err, process.ErrNotRunning) {
+			failed = errors.Join(failed, err)
 		}
 	}
 	return failed
