@@ -17,6 +17,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/internal/httpd"
@@ -83,7 +84,7 @@ func (address) Network() string { return "script" }
 func (address) String() string  { return "client" }
 
 // scripts is a listener for them.
-type scripts chan *script
+type scripts chan net.Conn
 
 func (l scripts) Accept() (net.Conn, error) {
 	s, ok := <-l
@@ -452,6 +453,10 @@ func TestShutdown(t *testing.T) {
 // by reading no answer.
 func TestTimeouts(t *testing.T) {
 	t.Parallel()
+	synctest.Test(t, testTimeouts)
+}
+
+func testTimeouts(t *testing.T) {
 	const short = 100 * time.Millisecond
 	states := make(chan http.ConnState, 9) // of all connections
 	wrote := make(chan error, 1)
@@ -463,18 +468,20 @@ func TestTimeouts(t *testing.T) {
 	})
 	general.ConnState = func(_ net.Conn, s http.ConnState) { states <- s }
 	general.ReadHeaderTimeout, general.IdleTimeout, general.WriteTimeout = short, short, short
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := make(scripts)
 	s := httpd.New(general, requests, headers)
 	go s.Serve(l)
-	t.Cleanup(func() { s.Close() })
-	_, answers := dial(t, l.Addr().String())
+	t.Cleanup(func() { close(l); s.Close() })
+	connect := func() (net.Conn, *bufio.Reader) {
+		client, server := net.Pipe()
+		l <- server
+		return client, bufio.NewReader(client)
+	}
+	_, answers := connect()
 	if _, err := answers.ReadByte(); err != io.EOF {
 		t.Errorf("before the first request: %v", err)
 	}
-	c, answers := dial(t, l.Addr().String())
+	c, answers := connect()
 	for range 2 {
 		io.WriteString(c, ordinary)
 		if response, err := http.ReadResponse(answers, nil); err != nil || response.Close {
@@ -489,7 +496,7 @@ func TestTimeouts(t *testing.T) {
 			t.Errorf("the connection is %s, want %s", got, want)
 		}
 	}
-	c, _ = dial(t, l.Addr().String())
+	c, _ = connect()
 	io.WriteString(c, with("Do: large\r\n"))
 	if err := <-wrote; !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("an answer that is not read: %v", err)

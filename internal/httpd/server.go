@@ -146,8 +146,8 @@ func (s *Server) end(all bool) {
 	s.closing.Store(true)
 	for c := range s.conns {
 		if c.retire() || all {
+			_ = c.Close() // first, so that a handler that gives up cannot answer with success
 			c.cancel()
-			_ = c.Close()
 		}
 	}
 }
