@@ -81,7 +81,7 @@ func (s *Store) openToken(p *published, token string) (index uint64, err error) 
 		return 0, errToken()
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(token)
-	if err != nil {
+	if err != nil || len(b) != tokenSize { // the decoder skips line breaks
 		return 0, errToken()
 	}
 	mac, err := s.tokenMAC(b[:tokenBody])

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/base64"
 	"log/slog"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -151,7 +152,7 @@ func TestForeignTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	bad := []string{"x", good + "A", good[1:], good[:len(good)-1] + "=", w.tokenOf(2), w.tokenOf(0)}
+	bad := []string{"x", good + "A", good[1:], good[:len(good)-1] + "=", w.tokenOf(2), w.tokenOf(0), "AAAA" + strings.Repeat("\n", len(good)-4)}
 	for i := range raw {
 		altered := bytes.Clone(raw)
 		altered[i] ^= 1
