@@ -69,6 +69,25 @@ func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
 	again.eventually("it serves", func() bool { return !again.door.Sealed() })
 }
 
+// An operator seals a peer while it asks the cluster whether it may have keys. It gets none, not
+// even for a moment.
+func TestNoKeysAfterASeal(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	p.stop()
+	asks, sealed := make(chan struct{}), make(chan struct{})
+	p.world.log.beforeRead.Store(new(func() { close(asks); <-sealed }))
+	p = p.world.start(t, p.dir)
+	<-asks
+	err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1", Force: true})
+	p.noKeys.Store(true)
+	close(sealed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.eventually("it says why", func() bool { return strings.Contains(p.Reason(), "an operator sealed this peer") })
+}
+
 // The status of the keys counts all records, in turns with other long requests.
 func TestKeyStatusTakesTurns(t *testing.T) {
 	t.Parallel()
@@ -98,9 +117,9 @@ func TestLastKeysStay(t *testing.T) {
 		allowed bool
 	}{
 		"nothing is left":       {func(*peer, string) {}, false},
-		"another peer has keys": {func(p *peer, set string) { p.members = []custody.Holder{{ID: "nexus-2", Serves: true, ShareSet: set}} }, true},
+		"another peer has keys": {func(p *peer, set string) { p.setMembers(custody.Holder{ID: "nexus-2", Serves: true, ShareSet: set}) }, true},
 		"it has others": {func(p *peer, set string) {
-			p.members = []custody.Holder{{ID: "nexus-2", Serves: true, ShareSet: "other"}}
+			p.setMembers(custody.Holder{ID: "nexus-2", Serves: true, ShareSet: "other"})
 		}, false},
 		"people have shares": {func(p *peer, set string) {
 			if err := p.RecoveryWritten(ctx, client.RecoveryWrittenRequest{ShareSet: set}); err != nil {
@@ -117,6 +136,7 @@ func TestLastKeysStay(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.prepare(p, keys.ShareSet.ID)
+			p.world.noRefill.Store(true)
 			p.world.lose()
 			err = p.SetSealed(ctx, true, ofPeer)
 			if c.allowed && err != nil || !c.allowed && (reason(err) != "last_keys" || p.seal.Sealed()) {
@@ -147,7 +167,7 @@ func TestLearnersNeedKeysForAVote(t *testing.T) {
 		"it has a vote already": {custody.Holder{Votes: true}, custody.Holder{ShareSet: set}, true},
 	} {
 		c.learner.ID, c.other.ID = "nexus-2", "nexus-3"
-		p.members = []custody.Holder{c.learner, c.other}
+		p.setMembers(c.learner, c.other)
 		if err := p.MayVote("nexus-2"); c.allowed && err != nil || !c.allowed && reason(err) != client.ReasonNotCaughtUp {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -222,7 +242,7 @@ func TestRefusals(t *testing.T) {
 		"share_foreign":         func() error { return give(func(r *client.RestoreRequest) { r.Set = make([]byte, 16) }) },
 		"share_index_unknown":   func() error { return give(func(r *client.RestoreRequest) { r.Index = 9 }) },
 		"keeper_unknown": func() error {
-			p.members = []custody.Holder{{ID: "nexus-1", Keepers: []string{"keeper-1"}}}
+			p.setMembers(custody.Holder{ID: "nexus-1", Keepers: []string{"keeper-1"}})
 			return rekey(client.RekeyRequest{Force: true})
 		},
 		"superseded": func() error {

@@ -35,7 +35,7 @@ func (c *Custody) RotateKeys(ctx context.Context, q client.RotateRequest) error 
 // MayChangeKeys returns an error while a serving peer lacks the committed root key. A rotation or a
 // restore would seal that peer, because it cannot open the keys that they bring.
 func (c *Custody) MayChangeKeys() error {
-	late, _ := c.behind()
+	late, _, _ := c.behind()
 	if len(late) == 0 {
 		return nil
 	}

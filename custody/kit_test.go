@@ -34,18 +34,21 @@ type peer struct {
 	door    *door
 	turns   turns.Turns
 	dir     string
-	members []custody.Holder // reports of the other members, set by the test
+	members atomic.Pointer[[]custody.Holder] // reports of the other members, set by the test
 	stop    func()
 	// afterReport, if set, runs once, after the members have reported.
 	afterReport atomic.Pointer[func()]
+	// noKeys, if set, makes the test fail when the peer gets keys.
+	noKeys atomic.Bool
 }
 
 // world is the data that outlasts a peer: the replicated state and the Keepers.
 type world struct {
-	log     *log
-	keepers []*memory
-	roster  atomic.Pointer[keeper.Roster] // current members, set by the test
-	ahead   atomic.Int64                  // nanoseconds by which the test has advanced the clock
+	log      *log
+	keepers  []*memory
+	roster   atomic.Pointer[keeper.Roster] // current members, set by the test
+	ahead    atomic.Int64                  // nanoseconds by which the test has advanced the clock
+	noRefill atomic.Bool                   // the Keepers take no shares
 }
 
 func (w *world) now() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) }
@@ -67,7 +70,9 @@ func newWorld(t *testing.T) *world {
 func (w *world) start(t *testing.T, dir string) *peer {
 	t.Helper()
 	life, cancel := context.WithCancel(ctx)
-	p := &peer{t: t, world: w, seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler), KeeperTimeout: time.Minute}), door: &door{machine: w.log.machine}, dir: dir}
+	keys := seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler), KeeperTimeout: time.Minute})
+	p := &peer{t: t, world: w, seal: keys, door: &door{machine: w.log.machine, seal: keys}, dir: dir}
+	p.setMembers()
 	var keepers []custody.Keeper
 	for _, k := range w.keepers {
 		keepers = append(keepers, k)
@@ -75,7 +80,7 @@ func (w *world) start(t *testing.T, dir string) *peer {
 	nothing := func(context.Context) error { return nil }
 	var err error
 	p.Custody, err = custody.New(life, custody.Config{ID: "nexus-1", Dir: dir, Replica: replica.New(w.log, w.log.machine, time.Now), Seal: p.seal, Keepers: keepers,
-		Door: p.door, Members: p, Link: calls{}, Turns: &p.turns, Incarnation: func() uint64 { return 1 }, Barred: func() error { return nil }, BeforeOpening: nothing, MayInitialise: nothing,
+		Door: p.door, Members: p, Link: calls{}, Turns: &p.turns, Incarnation: func() uint64 { return 1 }, Barred: func() error { return nil }, BeforeOpening: p.beforeOpening, MayInitialise: nothing,
 		KeeperInterval: time.Hour, Now: w.now, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
@@ -92,6 +97,13 @@ func (w *world) start(t *testing.T, dir string) *peer {
 	})
 	t.Cleanup(p.stop)
 	return p
+}
+
+func (p *peer) beforeOpening(context.Context) error {
+	if p.noKeys.Load() && !p.seal.Sealed() {
+		p.t.Error("the peer has got keys")
+	}
+	return nil
 }
 
 // opened starts a peer and initialises the cluster.
@@ -126,8 +138,10 @@ func (p *peer) Holders() []custody.Holder {
 	if set, ok := p.seal.ShareSetInUse(); ok {
 		self.ShareSet = hex.EncodeToString(set[:])
 	}
-	return append([]custody.Holder{self}, p.members...)
+	return append([]custody.Holder{self}, *p.members.Load()...)
 }
+
+func (p *peer) setMembers(others ...custody.Holder) { p.members.Store(&others) }
 
 // lose restarts every Keeper, so that all lose their shares.
 func (w *world) lose() {
@@ -146,6 +160,8 @@ type log struct {
 	machine *fsm.Machine
 	mu      sync.Mutex // orders the commands
 	index   uint64
+	// beforeRead, if set, runs once, at the start of a read.
+	beforeRead atomic.Pointer[func()]
 }
 
 func (l *log) Propose(_ context.Context, command []byte) ([]byte, error) {
@@ -159,18 +175,33 @@ func (l *log) Propose(_ context.Context, command []byte) ([]byte, error) {
 	return results[0], nil
 }
 
-func (l *log) WaitRead(context.Context) (uint64, error) { return l.machine.View().Index(), nil }
-func (l *log) Leads() bool                              { return true }
+func (l *log) WaitRead(context.Context) (uint64, error) {
+	if before := l.beforeRead.Swap(nil); before != nil {
+		(*before)()
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.index, nil
+}
 
-// door opens unless the cluster is sealed.
+func (l *log) Leads() bool { return true }
+
+// door opens unless the cluster is sealed or the peer has no keys.
 type door struct {
 	machine *fsm.Machine
+	seal    *seal.Seal
+	mu      sync.Mutex // orders Open and Close
 	open    atomic.Bool
 	// beforeArchiving, if set, runs when the peer has decided to archive keys.
 	beforeArchiving atomic.Pointer[func()]
 }
 
 func (d *door) Open() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.seal.Sealed() {
+		return seal.ErrSealed
+	}
 	if d.machine.View().Seal().Sealed {
 		return seal.ErrOperatorSealed
 	}
@@ -178,7 +209,12 @@ func (d *door) Open() error {
 	return nil
 }
 
-func (d *door) Close()       { d.open.Store(false) }
+func (d *door) Close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.open.Store(false)
+}
+
 func (d *door) Sealed() bool { return !d.open.Load() }
 func (d *door) OfOwnAccord(_, op, _, _ string, act func() error) error {
 	if before := d.beforeArchiving.Load(); before != nil && op == "key.archive" {
@@ -226,6 +262,9 @@ func (m *memory) Name() string { return m.name }
 func (m *memory) Place(_ context.Context, slot seal.Slot, share []byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.world.noRefill.Load() {
+		return errDown
+	}
 	m.shares[slot] = append([]byte(nil), share...)
 	return nil
 }

@@ -18,7 +18,7 @@ func TestTwoRemovalsAtOnce(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.members = []custody.Holder{{ID: "nexus-2", Serves: true, ShareSet: keys.ShareSet.ID}}
+	p.setMembers(custody.Holder{ID: "nexus-2", Serves: true, ShareSet: keys.ShareSet.ID})
 	for _, k := range p.world.keepers {
 		k.down.Store(true)
 	}

@@ -22,13 +22,17 @@ const (
 	// peer lacks the new root key. Then the leader rotates the keys, and that peer is sealed until
 	// it gets the new root key.
 	inheritFor = 10 * time.Minute
+	// silentFor is how long that rotation waits for a member that does not answer. The member may
+	// only be slow, and still serve with the previous root key.
+	silentFor = 5 * time.Second
 )
 
 // runRotate does two things while this peer leads. It rotates keys that are too old, and it
 // encrypts records under retired keys again. The state shows which records are left, so a new
 // leader continues where the previous one stopped. Failed steps are retried.
 func (c *Custody) runRotate() {
-	var looked, inherited time.Time
+	var looked time.Time
+	var inherited Wait
 	for pause.For(c.life, rotateEvery) {
 		if !c.replica.Leads() || c.door.Sealed() {
 			continue
@@ -72,31 +76,41 @@ func (c *Custody) RotateByAge(now time.Time) error {
 		func() error { return c.RotateKeys(ctx, client.RotateRequest{Purposes: old}) })
 }
 
+// Wait is what RotateInherited remembers between its calls.
+type Wait struct {
+	Since time.Time // when the wait began; zero while there is none
+	late  time.Time // when it began, or a peer last served with the previous root key
+}
+
 // RotateInherited rotates the keys that were created under the previous root key, because holders
 // of old shares and an old disk may have them. First it waits until every serving peer uses the new
-// root key, so that the rotation seals no peer. It waits at most inheritFor. since is the time at
-// which the wait began.
+// root key, so that the rotation seals no peer. It waits at most inheritFor.
 //
 // It waits longer in two cases:
 //
 //   - No voter has the new root key. A leader that sealed itself would have no successor.
 //   - The Keepers could not unseal the cluster again. Then the few peers with the new root key are
 //     the last copies.
-func (c *Custody) RotateInherited(since *time.Time) error {
+func (c *Custody) RotateInherited(w *Wait) error {
 	state := c.replica.View().Seal()
 	set, ok := c.seal.ShareSetInUse()
 	behind := ok && !bytes.Equal(set[:], state.GetCommitted().GetId())
 	if !ok || !behind && !c.seal.Inherited() || state.Pending != nil {
-		*since = time.Time{}
+		*w = Wait{}
 		return nil
 	}
-	if since.IsZero() {
-		*since = c.now()
+	if w.Since.IsZero() {
+		*w = Wait{Since: c.now(), late: c.now()}
 	}
 	ctx, cancel := c.step()
 	defer cancel()
-	late, ahead := c.behind()
-	switch waited := c.now().Sub(*since); {
+	late, ahead, silent := c.behind()
+	if len(late) > 0 {
+		w.late = c.now()
+	}
+	switch waited := c.now().Sub(w.Since); {
+	case len(late) == 0 && silent && c.now().Sub(w.late) < silentFor:
+		return nil
 	case (behind || len(late) > 0) && waited < inheritFor:
 		return nil
 	case behind && !ahead:
@@ -123,16 +137,18 @@ func (c *Custody) RotateInherited(since *time.Time) error {
 }
 
 // behind returns the serving peers that do not use the committed root key yet. ahead reports
-// whether a voter uses it, and so could lead.
-func (c *Custody) behind() (list []string, ahead bool) {
+// whether a voter uses it, and so could lead. silent reports whether a member does not answer.
+func (c *Custody) behind() (list []string, ahead, silent bool) {
 	committed := hex.EncodeToString(c.replica.View().Seal().GetCommitted().GetId())
 	for _, h := range c.cfg.Members.Holders() {
 		switch {
+		case h.Silent:
+			silent = true
 		case h.Serves && h.ShareSet != committed:
 			list = append(list, h.ID)
 		case h.Serves && h.Votes:
 			ahead = true
 		}
 	}
-	return list, ahead
+	return list, ahead, silent
 }

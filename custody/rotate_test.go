@@ -5,8 +5,11 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/custody"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/replica"
@@ -60,6 +63,32 @@ func TestRotationDoesNotOutrunARekey(t *testing.T) {
 	if err := p.RotateKeys(ctx, client.RotateRequest{}); secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Errorf("%v, want a refusal that the client retries", err)
 	}
+}
+
+// A member that misses one report may still serve with the previous root key. The rotation after a
+// rekey would seal it. A member that stays silent does not hold the rotation up.
+func TestRotationWaitsForASilentMember(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := opened(t)
+		report := func(h custody.Holder, lasts time.Duration, wantRotated bool) {
+			t.Helper()
+			p.setMembers(h)
+			time.Sleep(lasts) // on the test's own clock
+			if rotated := !p.seal.Inherited(); rotated != wantRotated {
+				t.Fatalf("after %s of %+v, rotated: %t", lasts, h, rotated)
+			}
+		}
+		silent, late := custody.Holder{ID: "nexus-2", Silent: true}, custody.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous"}
+		p.setMembers(silent)
+		if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+			t.Fatal(err)
+		}
+		report(silent, 3*time.Second, false)
+		report(late, time.Minute, false)
+		report(silent, 3*time.Second, false)
+		report(silent, 10*time.Second, true)
+	})
 }
 
 // apply applies a command that the state machine must accept.

@@ -1,6 +1,7 @@
 package custody
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,12 +12,12 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// drop seals this peer. It drops the keys, closes the door, and wipes the collected recovery
-// shares. The keys go first, so that the door cannot open again with them.
+// drop seals this peer. It wipes the collected recovery shares, drops the keys, and closes the door.
+// In this order, the shares cannot bring the keys back, and the keys cannot open the door again.
 func (c *Custody) drop() {
+	c.collector.Close()
 	c.seal.Lock()
 	c.door.Close()
-	c.collector.Close()
 }
 
 // follow starts to use the keyring of the newest view, without any request to others. If the root
@@ -76,31 +77,26 @@ func (c *Custody) explain(err error) {
 
 // unseal returns nil if this peer has the keys that the state requires.
 func (c *Custody) unseal() error {
-	if err := c.cfg.Barred(); err != nil {
-		c.drop()
-		return err
-	}
-	if c.peerSealed.Load() { // drop keys that arrived after the peer was sealed
-		c.drop()
-		return c.errPeerSealed()
-	}
 	ctx, cancel := c.step()
 	defer cancel()
-	st, err := c.ledger().State(ctx)
-	if err != nil {
-		return err
-	}
-	if st.Sealed {
-		c.drop()
-		return seal.ErrOperatorSealed
-	}
-	if st.Committed == nil {
-		return seal.ErrNotInitialised
-	}
-	if _, err := c.seal.Unseal(ctx, st, c.keepers.all()); err != nil {
+	if _, err := c.seal.UnsealCurrent(ctx, c.stateToOpen, c.keepers.all()); err != nil {
 		return err
 	}
 	return c.open(ctx)
+}
+
+// stateToOpen returns the current state if this peer may have keys. If it may not, it drops them.
+func (c *Custody) stateToOpen(ctx context.Context) (seal.State, error) {
+	if err := cmp.Or(c.cfg.Barred(), c.PeerSealed()); err != nil {
+		c.drop()
+		return seal.State{}, err
+	}
+	st, err := c.ledger().State(ctx)
+	if err == nil && st.Sealed {
+		c.drop()
+		return st, seal.ErrOperatorSealed
+	}
+	return st, err
 }
 
 // open opens the door after keys have arrived. The unsealing loop repeats it until it succeeds.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/custody"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/peers"
@@ -61,7 +62,9 @@ func (k keysLag) Changed(d fsm.Delta) {
 
 // RotateInherited rotates the keys that a rekey has left, as if they had been there since the
 // given time.
-func (n *Node) RotateInherited(since time.Time) error { return n.custody.RotateInherited(&since) }
+func (n *Node) RotateInherited(since time.Time) error {
+	return n.custody.RotateInherited(&custody.Wait{Since: since})
+}
 
 // Applied returns the index that this peer has applied.
 func (n *Node) Applied() uint64 { return n.machine.View().Index() }

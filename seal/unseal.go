@@ -17,7 +17,17 @@ import (
 // reports. Follow handles changes of the keyring. Errors: ErrNotInitialised, ErrOperatorSealed,
 // *NotEnoughError, ErrRoot, ErrKeyring, and ErrSealed if Lock was called in the meantime.
 func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
+	return s.UnsealCurrent(ctx, func(context.Context) (State, error) { return st, nil }, keepers)
+}
+
+// UnsealCurrent is Unseal for a state that can change. current returns the state, or an error if
+// this process may have no keys. A call of Lock while current runs also makes the unsealing fail.
+func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) (State, error), keepers []Keeper) ([]KeeperReport, error) {
 	ticket := s.ticket()
+	st, err := current(ctx)
+	if err != nil {
+		return nil, err
+	}
 	if err := unsealable(st); err != nil {
 		return nil, err
 	}
