@@ -76,6 +76,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.Attempt) (cluster.S
 		return none, err
 	}
 	if err := c.claimedByOthers(ctx, archive, list, begun); err != nil {
+		b.seal.Lock() // an earlier attempt may have left keys
 		return none, err
 	}
 	o, err := c.unseal(ctx, &r)

@@ -83,6 +83,17 @@ func refuses(t *testing.T, c *nodetest.Cluster, i int, words ...string) {
 	})
 }
 
+// dropsKeys waits until peer i has no keys. It has them during each attempt to read the archive.
+func dropsKeys(t *testing.T, c *nodetest.Cluster, i int) {
+	t.Helper()
+	nodetest.Eventually(t, fmt.Sprintf("peer %d drops its keys", i+1), func() error {
+		if c.Node(i).HasKeys() {
+			return errors.New("it has them")
+		}
+		return nil
+	})
+}
+
 // All disks are lost, but the Keepers still run. The peers restore all shipped data by
 // themselves, and continue from there.
 func TestColdStart(t *testing.T) {
@@ -188,11 +199,19 @@ func TestColdStartOfTwoSets(t *testing.T) {
 	}})
 	refuses(t, two, 0, "the Keepers have not the shares")
 	keeper := two.Client(nodetest.Role("restore"), 0)
-	elsewhere, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	if _, err := two.Client(nodetest.Role("restore"), 1).Restore(elsewhere, shares[0]); err == nil || !strings.Contains(err.Error(), "lowest id (nexus-1)") {
-		t.Errorf("a share given to another peer: %v", err)
-	}
+	other := two.Client(nodetest.Role("restore"), 1)
+	nodetest.Eventually(t, "another peer names the right one", func() error {
+		short, cancel := context.WithTimeout(ctx, time.Second) // the client retries until then
+		defer cancel()
+		_, err := other.Restore(short, shares[0])
+		if err == nil {
+			t.Fatal("another peer took a share")
+		}
+		if !strings.Contains(err.Error(), "lowest id (nexus-1)") {
+			return err
+		}
+		return nil
+	})
 	if _, err := keeper.Restore(ctx, shares[0]); err != nil {
 		t.Fatal(err)
 	}
@@ -307,9 +326,10 @@ func TestColdStartRefuses(t *testing.T) {
 			startAll(c)
 			refuses(t, c, 0, test.words...)
 			for i := range 3 {
-				if h := c.Node(i).Health(); h.Formed || !h.Sealed || c.Node(i).HasKeys() {
+				if h := c.Node(i).Health(); h.Formed || !h.Sealed {
 					t.Errorf("peer %d: %+v", i+1, h)
 				}
+				dropsKeys(t, c, i)
 			}
 			if len(listOf(t, at)) != before {
 				t.Error("something was stored")
@@ -350,17 +370,24 @@ func TestColdStartTooLate(t *testing.T) {
 	}
 	startAll(c)
 	refuses(t, c, 0, "incarnation 2 could not be claimed")
+	claim := func(incarnation uint64) {
+		t.Helper()
+		err := archiveOf(t, dir).Claim(ctx, snapshot.Claimed{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	claim(3) // while the peer has keys
+	refuses(t, c, 0, "nexus-9")
+	dropsKeys(t, c, 0)
 	for i := range 3 {
 		c.Stop(i)
 	}
-	if err := os.Remove(second); err != nil {
+	if err := errors.Join(os.Remove(second), os.RemoveAll(filepath.Join(cluster, fmt.Sprintf("%020d", 3)))); err != nil {
 		t.Fatal(err)
 	}
 	copyTo(t, dir, others)
-	err := archiveOf(t, dir).Claim(ctx, snapshot.Claimed{Cluster: id, Incarnation: 2, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
-	if err != nil {
-		t.Fatal(err)
-	}
+	claim(2)
 	startAll(c)
 	refuses(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 began", "another, empty --data-dir")
 	for i := range 3 {
