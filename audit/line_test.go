@@ -24,6 +24,12 @@ func TestLinesHaveAllFields(t *testing.T) {
 	}
 }
 
+func TestLinesEscapeEachByte(t *testing.T) {
+	for b := range 256 {
+		same(t, Record{Caller: string([]byte{'a', byte(b)})})
+	}
+}
+
 func FuzzLines(f *testing.F) {
 	for _, text := range []string{"", "plain", "<&>", "\"\\\n", "é\u2028", "\xff", "\x7f"} {
 		f.Add(text, uint64(1), int64(-1))

@@ -1,0 +1,162 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+)
+
+// queueModel is a queue without a leader, and what it must hold.
+type queueModel struct {
+	q       *queue
+	command []byte  // all commands are parts of it
+	waiting []*item // in the order in which they must leave
+	sent    []*item // taken, with a proposer that still waits
+	givenUp []*item // taken, and the proposer has left
+	closed  bool
+}
+
+func commandBytes(items []*item) (size int) {
+	for _, it := range items {
+		size += len(it.command)
+	}
+	return size
+}
+
+func wantAnswer(t *rapid.T, it *item, want error) {
+	if len(it.out) == 0 {
+		t.Fatalf("no answer, want %v", want)
+	}
+	if got := <-it.out; !errors.Is(got.err, want) {
+		t.Fatalf("the answer is %v, want %v", got.err, want)
+	}
+}
+
+func (m *queueModel) Add(t *rapid.T) {
+	size := rapid.SampledFrom([]int{1, maxBatchBytes / 2, maxBatchBytes + 1, len(m.command)}).Draw(t, "size")
+	remote := rapid.Bool().Draw(t, "remote")
+	items := make([]*item, rapid.IntRange(1, 4).Draw(t, "count"))
+	for i := range items {
+		items[i] = newItem(m.command[:size], remote)
+	}
+	var want error
+	switch {
+	case m.closed:
+		want = ErrStopped
+	case commandBytes(m.waiting)+commandBytes(items) > maxQueuedBytes:
+		want = ErrOverloaded
+	default:
+		m.waiting = append(m.waiting, items...)
+	}
+	if err := m.q.add(items...); !errors.Is(err, want) {
+		t.Fatalf("%v, want %v", err, want)
+	}
+}
+
+func (m *queueModel) Take(t *rapid.T) {
+	count := min(1, len(m.waiting))
+	for count < len(m.waiting) && commandBytes(m.waiting[:count+1]) <= maxBatchBytes {
+		count++
+	}
+	// A large withdrawn item may end the batch early.
+	exact := len(m.q.items) == len(m.waiting)
+	batch := m.q.take()
+	if len(batch) > count || len(batch) < count && (exact || len(batch) == 0) || !slices.Equal(batch, m.waiting[:len(batch)]) {
+		t.Fatalf("the batch of %d is not the first %d proposals", len(batch), count)
+	}
+	m.sent, m.waiting = append(m.sent, batch...), m.waiting[len(batch):]
+}
+
+// giveUp lets the proposer of one of the items leave.
+func (m *queueModel) giveUp(t *rapid.T, items *[]*item, want error) *item {
+	if len(*items) == 0 {
+		t.Skip("no such proposal")
+	}
+	at := rapid.IntRange(0, len(*items)-1).Draw(t, "which")
+	it := (*items)[at]
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	if got := m.q.await(ctx, it); !errors.Is(got.err, want) {
+		t.Fatalf("%v, want %v", got.err, want)
+	}
+	*items = slices.Delete(*items, at, at+1)
+	return it
+}
+
+func (m *queueModel) Withdraw(t *rapid.T) { m.giveUp(t, &m.waiting, ErrNoLeader) }
+
+func (m *queueModel) Abandon(t *rapid.T) {
+	m.givenUp = append(m.givenUp, m.giveUp(t, &m.sent, ErrUnknownOutcome))
+}
+
+func (m *queueModel) Return(t *rapid.T) {
+	m.q.again(slices.Concat(m.givenUp, m.sent), ErrNotReady)
+	for _, it := range slices.Backward(m.sent) {
+		switch {
+		case it.remote:
+			wantAnswer(t, it, ErrNotReady)
+		case m.closed:
+			wantAnswer(t, it, ErrStopped)
+		default:
+			m.waiting = slices.Insert(m.waiting, 0, it)
+		}
+	}
+	m.sent, m.givenUp = nil, nil
+}
+
+func (m *queueModel) LoseLeadership(t *rapid.T) {
+	m.q.refuseRemote()
+	m.waiting = slices.DeleteFunc(m.waiting, func(it *item) bool {
+		if it.remote {
+			wantAnswer(t, it, ErrNotReady)
+		}
+		return it.remote
+	})
+}
+
+func (m *queueModel) Stop(t *rapid.T) {
+	m.q.close()
+	for _, it := range m.waiting {
+		wantAnswer(t, it, ErrStopped)
+	}
+	m.waiting, m.closed = nil, true
+}
+
+func (m *queueModel) Check(t *rapid.T) {
+	if m.q.live != len(m.waiting) || m.q.bytes != commandBytes(m.waiting) {
+		t.Fatalf("the queue counts %d proposals of %d bytes, and has %d of %d", m.q.live, m.q.bytes, len(m.waiting), commandBytes(m.waiting))
+	}
+	if slices.ContainsFunc(m.waiting, func(it *item) bool { return len(it.out) > 0 }) {
+		t.Fatal("a proposal was answered, and can still be sent")
+	}
+}
+
+// Proposals leave in order. A refused one is never sent, and its place is free again.
+func TestQueueAgainstAModel(t *testing.T) {
+	t.Parallel()
+	command := make([]byte, maxQueuedBytes/4)
+	rapid.Check(t, func(t *rapid.T) {
+		t.Repeat(rapid.StateMachineActions(&queueModel{q: newQueue(&Node{}), command: command}))
+	})
+}
+
+func TestQueueLimitsTheNumberOfProposals(t *testing.T) {
+	t.Parallel()
+	q := newQueue(&Node{})
+	for range maxQueued {
+		if err := q.add(newItem(nil, false)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := q.add(newItem(nil, false)); !errors.Is(err, ErrOverloaded) {
+		t.Errorf("one too many: %v", err)
+	}
+	if got := len(q.take()); got != machine.MaxCommands {
+		t.Errorf("a batch of %d", got)
+	}
+}
