@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"io"
+	"os"
 	"regexp"
 	"strings"
 	"sync"
@@ -25,7 +26,11 @@ func TestWatchStatus(t *testing.T) {
 	run := func(args ...string) (lines, said *bufio.Reader, drain, end func()) {
 		ctx, interrupt := context.WithCancel(context.Background())
 		r, w := io.Pipe()
-		re, we := io.Pipe()
+		re, we, err := os.Pipe() // has a buffer: a slow status is reported here while the test reads r
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { re.Close() })
 		done := make(chan int, 1)
 		go func() {
 			done <- Main(ctx, append(common[:len(common):len(common)], args...), strings.NewReader(""), w, we)

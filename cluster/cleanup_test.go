@@ -20,7 +20,7 @@ func TestDeadMembersAreRemoved(t *testing.T) {
 			mu.Lock()
 			buried = append(buried, dead)
 			mu.Unlock()
-			return c.nodes[id].Remove(ctx, dead)
+			return c.started(id).Remove(ctx, dead)
 		}
 	}
 	c.startAll()

@@ -11,6 +11,7 @@ import (
 func TestFormProposeReadRestart(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = steady
 	c.startAll()
 	c.leader()
 	for i, p := range c.peers {

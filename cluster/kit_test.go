@@ -124,6 +124,12 @@ func (j *journal) all() []string {
 	return out
 }
 
+func (j *journal) last() uint64 {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return j.index
+}
+
 func (j *journal) has(s string) bool {
 	for _, e := range j.all() {
 		if e == s {
@@ -267,6 +273,11 @@ func reluctant(id string, c *Config) {
 // fast is slow enough for a busy machine with the race detector. No test may require that a peer
 // never pauses for so long.
 var fast = Timing{Heartbeat: 500 * time.Millisecond, Election: 500 * time.Millisecond, Lease: 500 * time.Millisecond}
+
+// steady is for tests in which the leader must stay, or a transfer must succeed at the first attempt.
+func steady(_ string, c *Config) {
+	c.Timing = Timing{Heartbeat: 2 * time.Second, Election: 2 * time.Second, Lease: 2 * time.Second}
+}
 
 func newTestCluster(t testing.TB, ids ...string) *testCluster {
 	t.Helper()
@@ -481,8 +492,11 @@ func (c *testCluster) same() []string {
 	var first []string
 	eventually(c.t, "equal state on all peers", func() bool {
 		first = nil
-		for id := range c.nodes {
+		for id, n := range c.nodes {
 			all := c.sms[id].all()
+			if n.Applied() < c.sms[id].last() { // the node counts a command after the journal has it
+				return false
+			}
 			if first == nil {
 				first = all
 			} else if strings.Join(first, "\n") != strings.Join(all, "\n") {

@@ -99,7 +99,8 @@ func TestJoinPromoteRemove(t *testing.T) {
 	if got := c.same(); len(got) != 200 {
 		t.Errorf("%d commands", len(got))
 	}
-	if s := n4.Status(); s.SnapshotIndex == 0 || s.Problem != nil || s.State != Follower {
+	eventually(t, "the learner has a snapshot", func() bool { return n4.Status().SnapshotIndex != 0 })
+	if s := n4.Status(); s.Problem != nil || s.State != Follower {
 		t.Errorf("the learner: %+v", s)
 	}
 	if voter, known := c.member(l, "n4"); voter || !known {

@@ -695,6 +695,7 @@ func TestCalls(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
+		steady(id, cfg)
 		cfg.Handlers = map[string]Handler{
 			"who": func(_ context.Context, from string, p []byte) ([]byte, error) {
 				return []byte(id + "<" + from + ":" + string(p)), nil
@@ -741,6 +742,7 @@ func TestCalls(t *testing.T) {
 func TestLeadershipMovesAndIsAnnounced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = steady
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	mine, theirs := l.LeaderChanges(), f.LeaderChanges()

@@ -13,7 +13,10 @@ import (
 func TestSilentLeaderHoldsNobodyUp(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Patience = time.Hour }
+	c.tune = func(id string, cfg *Config) {
+		steady(id, cfg)
+		cfg.Timing.Patience = time.Hour
+	}
 	c.startAll()
 	old := c.leader()
 	hold := make(chan struct{})

@@ -12,6 +12,7 @@ import (
 func TestStats(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = steady
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	before, there := f.Stats(), l.Stats()

@@ -10,6 +10,7 @@ import (
 func TestTransferToAPeerThatIsDown(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = steady
 	c.startAll()
 	l := c.leader()
 	down := c.follower()

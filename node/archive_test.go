@@ -26,8 +26,8 @@ func archiveOf(t *testing.T, dir string) *snapshot.Archive {
 	return a
 }
 
-// shipped waits until the archive has everything that any peer has applied, and returns that
-// index. The peers may be further by then, because the leader writes entries of its own.
+// shipped waits until the archive has everything that any peer has applied, and returns an
+// index that restores it. The peers may be further by then, because they write entries of their own.
 func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 {
 	t.Helper()
 	want := uint64(0)
@@ -46,6 +46,7 @@ func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 {
 		if plan.Last < want {
 			return fmt.Errorf("%d of %d", plan.Last, want)
 		}
+		want = max(want, plan.Snapshot.Last) // the archive may have begun after that index
 		return nil
 	})
 	return want

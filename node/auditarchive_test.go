@@ -103,8 +103,8 @@ func TestAuditArchive(t *testing.T) {
 	c := shippingAudit(t, dir)
 	a := archiveOf(t, dir)
 	fillAudit(t, c, 0, 1, 2)
-	auditShipped(t, c, a, 0, 1, 2)
 	shares := recovered(t, c)
+	auditShipped(t, c, a, 0, 1, 2)
 	var logs map[string]backup.ArchivedLog
 	nodetest.Eventually(t, "the archive has anchors of all", func() error {
 		var findings []audit.Finding
@@ -131,6 +131,9 @@ func TestAuditArchive(t *testing.T) {
 			return err
 		}
 		b, err := os.ReadFile(path)
+		if errors.Is(err, fs.ErrNotExist) { // a temporary file of a running peer
+			return nil
+		}
 		for _, secret := range []string{canary, "spiffe://", "secret.get"} {
 			if bytes.Contains(b, []byte(secret)) {
 				t.Errorf("%q stands readable in %s", secret, path)
@@ -218,8 +221,8 @@ func TestAuditShippingGoesOn(t *testing.T) {
 	c := shippingAudit(t, dir)
 	a := archiveOf(t, dir)
 	fillAudit(t, c, 0, 1, 2)
-	auditShipped(t, c, a, 0, 1, 2)
 	shares := recovered(t, c)
+	auditShipped(t, c, a, 0, 1, 2)
 
 	mine := filepath.Join(dir, filepath.FromSlash(filepath.Dir(objects(t, a, 0)[0])))
 	if err := os.Rename(mine, mine+"-away"); err != nil {

@@ -343,7 +343,7 @@ func TestCareBySchedule(t *testing.T) {
 	before := c.Leader()
 	next := (before + 1) % 3
 	nodetest.Eventually(t, "another leads", func() error {
-		_ = c.Node(before).HandTo(ctx, fmt.Sprintf("nexus-%d", next+1))
+		_ = c.Node(c.Leader()).HandTo(ctx, fmt.Sprintf("nexus-%d", next+1))
 		if c.Leader() != next {
 			return errors.New("not yet")
 		}

@@ -87,9 +87,10 @@ func TestWithoutAMajorityNothingIsInDoubt(t *testing.T) {
 		"remove": func(ctx context.Context, cl *client.Client) error { return cl.RemoveMember(ctx, "nexus-3") },
 	} {
 		t.Run(name, func(t *testing.T) {
+			cl := c.Client(nodetest.Role("superuser"))
 			ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 			defer cancel()
-			if err := change(ctx, c.Client(nodetest.Role("superuser"))); secret.CodeOf(err) != secret.CodeUnavailable || !strings.Contains(err.Error(), "leader") {
+			if err := change(ctx, cl); secret.CodeOf(err) != secret.CodeUnavailable || !strings.Contains(err.Error(), "leader") {
 				t.Errorf("%s: %v", secret.CodeOf(err), err)
 			}
 		})

@@ -511,6 +511,12 @@ func TestRekeyRefusals(t *testing.T) {
 	c.Configure(other, func(cfg *node.Config) { cfg.Keepers = cfg.Keepers[:strings.LastIndex(cfg.Keepers, ",keeper-4")] })
 	c.Start(other)
 	c.Ready()
+	nodetest.Eventually(t, "the leader reaches it", func() error {
+		if p := c.Node(leader).Status(ctx).Peers[other]; !p.Reachable {
+			return errors.New(p.Reason)
+		}
+		return nil
+	})
 	refused("a peer does not know a Keeper", secret.CodeConflict, "keeper_unknown", name+` knows no Keeper "keeper-4"`, three)
 	c.Stop(other)
 	three.Force = true

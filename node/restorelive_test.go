@@ -184,6 +184,12 @@ func TestRestorePlanDuringARotation(t *testing.T) {
 	follower := (c.Leader() + 1) % 3
 	super := c.Client(nodetest.Role("superuser"), follower)
 
+	nodetest.Eventually(t, "the peer has listed its audit files, so the next list is the restore's", func() error {
+		if a := c.Node(follower).Status(ctx).Peers[follower].Archive; a == nil || a.Audit == nil || a.Audit.Since.IsZero() {
+			return fmt.Errorf("%+v", a)
+		}
+		return nil
+	})
 	listing := make(chan struct{})
 	held, release := context.WithCancel(ctx)
 	defer release()

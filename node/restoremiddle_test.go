@@ -173,7 +173,7 @@ func TestRestoreLiveUnderLoad(t *testing.T) {
 	}
 	joined, middle := 0, uint64(0)
 	done, err := under(t, c.Node(driver), plan.Code, func() {
-		nodetest.Eventually(t, "leadership moves", func() error { return c.Node(leader).HandTo(ctx, fmt.Sprintf("nexus-%d", restarts+1)) })
+		nodetest.Eventually(t, "leadership moves", func() error { return c.Node(c.Leader()).HandTo(ctx, fmt.Sprintf("nexus-%d", restarts+1)) })
 		nodetest.Eventually(t, "the peer knows what is staged", func() error {
 			if s, ok := c.Node(restarts).Staged(); !ok || s.Records == 0 {
 				return errors.New("it does not")

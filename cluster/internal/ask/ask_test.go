@@ -197,6 +197,7 @@ func TestLateAnswersKeepTheConnection(t *testing.T) {
 	t.Parallel()
 	const late, times = 1, 20
 	ended := make(chan struct{})
+	defer close(ended)
 	p := &peer{answer: func(q Question) Answer {
 		if q.Applied == late {
 			<-ended
