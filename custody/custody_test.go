@@ -88,6 +88,23 @@ func TestNoKeysAfterASeal(t *testing.T) {
 	p.eventually("it says why", func() bool { return strings.Contains(p.Reason(), "an operator sealed this peer") })
 }
 
+// After a rekey, operators write new recovery shares. A peer that lacks the new root key sends them
+// to another one.
+func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	other := p.world.start(t, t.TempDir())
+	other.eventually("it serves", func() bool { return !other.door.Sealed() })
+	other.halt()
+	p.setMembers(custody.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous", Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}})
+	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID()}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := other.RecoveryShares(ctx); secret.CodeOf(err) != secret.CodeUnavailable {
+		t.Errorf("%v, want a refusal that the client retries", err)
+	}
+}
+
 // The status of the keys counts all records, in turns with other long requests.
 func TestKeyStatusTakesTurns(t *testing.T) {
 	t.Parallel()

@@ -35,6 +35,7 @@ type peer struct {
 	turns   turns.Turns
 	dir     string
 	members atomic.Pointer[[]custody.Holder] // reports of the other members, set by the test
+	halt    func()                           // ends the loops, and leaves the keys
 	stop    func()
 	// afterReport, if set, runs once, after the members have reported.
 	afterReport atomic.Pointer[func()]
@@ -89,9 +90,9 @@ func (w *world) start(t *testing.T, dir string) *peer {
 	p.Serve()
 	done := make(chan struct{})
 	go func() { defer close(done); p.Run() }()
+	p.halt = func() { cancel(); <-done }
 	p.stop = sync.OnceFunc(func() {
-		cancel()
-		<-done
+		p.halt()
 		p.seal.Lock()
 		p.DropCollected()
 	})

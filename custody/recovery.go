@@ -30,7 +30,7 @@ func (c *Custody) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, err
 		return nil, secret.Errorf(secret.CodeDenied, "this cluster does not give out plaintext recovery shares")
 	}
 	shares, err := c.seal.Recovery(st)
-	return shares, replica.KeyError(err)
+	return shares, replica.KeyringError(err)
 }
 
 // initialised returns the newest state, or an error if the cluster has no shares yet.
@@ -73,7 +73,7 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q client.RecoverRequest) (a
 	}
 	shares, err := c.seal.Recovery(st)
 	if err != nil {
-		return answer, replica.KeyError(err)
+		return answer, replica.KeyringError(err)
 	}
 	answer.Files = make([]client.RecoveryFile, len(shares))
 	for i := range shares {

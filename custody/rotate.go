@@ -33,8 +33,13 @@ const (
 func (c *Custody) runRotate() {
 	var looked time.Time
 	var inherited Wait
+	var set []byte
 	for pause.For(c.life, rotateEvery) {
+		if id := c.replica.View().Seal().GetCommitted().GetId(); !bytes.Equal(id, set) {
+			set, inherited = id, Wait{} // each rekey has a wait of its own
+		}
 		if !c.replica.Leads() || c.door.Sealed() {
+			inherited.late = c.now() // this peer does not ask the others now
 			continue
 		}
 		if c.cfg.KeyMaxAge > 0 && time.Since(looked) >= ageEvery {
@@ -79,7 +84,7 @@ func (c *Custody) RotateByAge(now time.Time) error {
 // Wait is what RotateInherited remembers between its calls.
 type Wait struct {
 	Since time.Time // when the wait began; zero while there is none
-	late  time.Time // when it began, or a peer last served with the previous root key
+	late  time.Time // the latest time at which a peer may have served with the previous root key
 }
 
 // RotateInherited rotates the keys that were created under the previous root key, because holders

@@ -80,12 +80,17 @@ func TestRotationWaitsForASilentMember(t *testing.T) {
 			}
 		}
 		silent, late := custody.Holder{ID: "nexus-2", Silent: true}, custody.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous"}
-		p.setMembers(silent)
-		if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
-			t.Fatal(err)
+		rekey := func() {
+			p.setMembers(silent)
+			if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+				t.Fatal(err)
+			}
 		}
+		rekey()
 		report(silent, 3*time.Second, false)
-		report(late, time.Minute, false)
+		report(late, 6*time.Minute, false)
+		rekey() // the ten minutes begin again
+		report(late, 6*time.Minute, false)
 		report(silent, 3*time.Second, false)
 		report(silent, 10*time.Second, true)
 	})
