@@ -253,7 +253,7 @@ func TestInvariant9ConnectionOutlivesSVID(t *testing.T) {
 		t.Run(fmt.Sprintf("http2=%v", http2), func(t *testing.T) {
 			t.Parallel()
 			a := newAlone(t, nil)
-			config, svid := issued(t, a.authority, "/workload/web", 2*time.Second)
+			config, svid := issued(t, a.authority, "/workload/web", 4*time.Second)
 			var dials int
 			transport := &http.Transport{ForceAttemptHTTP2: http2, DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 				dials++

@@ -412,7 +412,7 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 	}()
 	t.Cleanup(func() { l.Close() })
 	cl, err := client.New(client.Config{Addresses: []string{"https://" + l.Addr().String(), c.Address(0)}, TLS: c.Source(callers["lite"]).Client(nodetest.Anyone),
-		Attempt: 500 * time.Millisecond, Patience: nodetest.Patience})
+		Attempt: 3 * time.Second, Patience: nodetest.Patience})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -72,7 +72,10 @@ func (c *testCluster) promoted(at *Node, id string) {
 func TestJoinPromoteRemove(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.SnapshotBytes = 64 << 10 }
+	c.tune = func(id string, cfg *Config) {
+		steady(id, cfg)
+		cfg.SnapshotBytes = 64 << 10
+	}
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	pad := string(bytes.Repeat([]byte("x"), 2048))
@@ -212,6 +215,7 @@ func TestJoiningSurvivesACrashAtEachStep(t *testing.T) {
 func TestRemovalBelowAQuorumIsRefused(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = steady
 	c.startAll()
 	c.leaderIs("n1")
 	c.propose(c.nodes["n1"], "a")
@@ -412,6 +416,7 @@ func TestMemberThatMoved(t *testing.T) {
 func TestAwayWhileAllOthersWereReplaced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = steady
 	c.startAll()
 	l := c.leader()
 	c.propose(l, "a")

@@ -772,8 +772,9 @@ func TestLeadershipMovesAndIsAnnounced(t *testing.T) {
 func TestConnectionsAreReplaced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) {
-		cfg.Timing = Timing{Heartbeat: time.Second, Election: time.Second, Lease: time.Second, ConnAge: 200 * time.Millisecond}
+	c.tune = func(id string, cfg *Config) {
+		steady(id, cfg)
+		cfg.Timing.ConnAge = 200 * time.Millisecond
 	}
 	c.startAll()
 	l := c.leader()

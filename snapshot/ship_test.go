@@ -158,6 +158,7 @@ func TestShippers(t *testing.T) {
 				if rand.IntN(2) == 0 {
 					l.mu.Lock()
 					l.keyring = fmt.Sprint("keyring ", round)
+					l.last++ // each keyring comes with an entry
 					l.mu.Unlock()
 				}
 				if rand.IntN(8) == 0 { // an outage, during which unshipped entries are compacted

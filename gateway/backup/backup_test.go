@@ -126,9 +126,10 @@ func TestBackup(t *testing.T) {
 			if len(b.Alarms()) == 0 {
 				t.Error("there was no alarm")
 			}
-			for _, name := range names {
+			r.Blobs.Close() // a late deletion would report the outage again
+			for name, m := range r.Blobs.Members() {
 				r.Stores[name].Do()
-				check(t, r.Blobs.Members()[name].Check(t.Context()))
+				check(t, m.Check(t.Context()))
 			}
 			b.nextDump = time.Time{}
 			_ = b.step(t.Context(), "test") // it still reports the outage

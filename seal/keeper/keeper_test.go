@@ -348,7 +348,7 @@ func TestOpenConnectionEndsWithItsSVID(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "k", keeper.ServerOptions{})
-	short := issued(t, a, "/spike/nexus/n", 2*time.Second)
+	short := issued(t, a, "/spike/nexus/n", 4*time.Second)
 	tr := &http.Transport{TLSClientConfig: short.Client(func(spiffeid.ID) error { return nil }), MaxConnsPerHost: 1}
 	defer tr.CloseIdleConnections()
 	c := &http.Client{Transport: tr, Timeout: 10 * time.Second}

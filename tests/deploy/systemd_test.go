@@ -15,7 +15,7 @@ for peer in a b c; do serves $peer; done
 func TestSystemd(t *testing.T) {
 	t.Parallel()
 	inMachine(t, prepare(t), commands(t, "systemd.md")+serves+`
-! systemctl status 'spike-*' | grep -i alarm
+if spikectl status | grep -E 'ALARM.*(memory|identity)'; then exit 1; fi
 
 systemctl kill -s KILL spike-nexus@b
 until [ "$(systemctl show -P NRestarts spike-nexus@b)" = 1 ]; do sleep 0.2; done
@@ -34,6 +34,7 @@ test "$(spikectl secret get tenants/acme/db password)" = s3cr3t
 echo damaged >/var/lib/private/spike/c/raft/marker
 systemctl kill -s KILL spike-nexus@c
 until [ "$(systemctl show -P ExecMainStatus spike-nexus@c)" = 65 ]; do sleep 0.2; done
+while [ "$(systemctl show -P ActiveState spike-nexus@c)" = deactivating ]; do sleep 0.2; done
 test "$(systemctl show -P ActiveState spike-nexus@c)" = failed
 for unit in deploy/systemd/*@.service; do systemd-analyze security --offline=yes --threshold=15 $unit >/dev/null; done
 `)

@@ -44,14 +44,15 @@ func TestColdStart(t *testing.T) {
 		if step == "" {
 			load.more(200) // over some seconds, so that most of them must be archived
 		}
+		var end time.Time // the status says nothing about what comes after its request
 		c.eventually("the archive is not behind", func() error {
+			end = time.Now()
 			a, err := shipping(super)
 			if err == nil && (a.BehindSeconds >= 1.5 || a.Error != "") {
 				err = fmt.Errorf("%+v", a)
 			}
 			return err
 		})
-		end := time.Now()
 		for i := range 3 {
 			c.Peer(i).Kill()
 		}

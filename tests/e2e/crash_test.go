@@ -90,11 +90,11 @@ func (c *crashing) kill(step failpoint.Name, victim *process.Child, first, again
 	c.t.Helper()
 	limit, cancel := context.WithCancel(ctx)
 	defer cancel()
-	c.must(c.Arm(victim, step))
 	pid, _, ok := victim.Running()
 	if !ok {
 		c.t.Fatalf("%s does not run", victim.Name)
 	}
+	c.must(c.Arm(victim, step))
 	var wait sync.WaitGroup
 	var result atomic.Value // of the command; it matters only if the process survives
 	result.Store("no answer")
@@ -178,6 +178,7 @@ func TestCrashesInRekey(t *testing.T) {
 	c := crash(t, 3)
 	old := c.shares()
 	rekey := func(i int) (first, again func(context.Context) error) {
+		c.eventually("the peer reaches all others", func() error { return serves(c.each[i], 3) })
 		q := client.RekeyRequest{ID: client.NewID(), Shares: 3, Threshold: 2}
 		return func(ctx context.Context) error { return c.each[i].Rekey(ctx, q) }, func(ctx context.Context) error { return c.all.Rekey(ctx, q) }
 	}
@@ -213,9 +214,9 @@ func TestCrashesInRekey(t *testing.T) {
 		c.kill(step, c.Keeper(n%3), first, again)
 	}
 	// A rekey fails because a Keeper is missing, and its peer dies while it abandons the set.
-	c.Keeper(0).Kill()
 	at := c.leader(c.all)
 	first, again := rekey(at)
+	c.Keeper(0).Kill()
 	c.kill(failpoint.SealAbandon, c.Peer(at), first, func(ctx context.Context) error {
 		if _, _, up := c.Keeper(0).Running(); !up {
 			c.must(c.Keeper(0).Start())

@@ -61,6 +61,7 @@ func TestCrashesInRestoreLive(t *testing.T) {
 	for i := range 6 {
 		put(fmt.Sprintf("large/%d", i), strings.Repeat("x", 200<<10))
 	}
+	shipped(put("state", "first")) // so that the archive begins before the next entry
 	then := put("state", "archived")
 	value := func(cl *client.Client) (string, error) {
 		got, _, err := cl.Get(ctx, "state", 0)

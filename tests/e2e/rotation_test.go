@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net/http"
@@ -81,13 +82,12 @@ func TestRotationOfIdentities(t *testing.T) {
 	// SPIRE publishes a new authority long before it signs an SVID with it. This one does both at once, so
 	// the clients wait until they know the new authority.
 	asking.Lock()
-	var know []<-chan struct{}
-	for _, s := range sources {
-		know = append(know, s.Changed())
-	}
 	c.must(c.Authority.RotateAuthority())
-	for _, changed := range know {
-		<-changed
+	next, err := c.Authority.Issue(harness.Superuser, time.Hour)
+	c.must(err)
+	for _, s := range sources {
+		verify := s.Client(func(spiffeid.ID) error { return nil }).VerifyConnection
+		c.eventually("the client knows the new authority", func() error { return verify(tls.ConnectionState{PeerCertificates: next.Certificates}) })
 	}
 	asking.Unlock()
 	renewed("each peer has an SVID of the new authority")
@@ -102,8 +102,6 @@ func TestRotationOfIdentities(t *testing.T) {
 	if err := readOnce(web(identity.New(old, c.Authority.Bundle())), c.APIs(0)[0]); err == nil {
 		t.Error("an SVID of the old authority was admitted")
 	}
-	next, err := c.Authority.Issue(harness.Superuser, time.Hour)
-	c.must(err)
 	if err := readOnce(web(identity.New(next, oldBundle)), c.APIs(0)[0]); err == nil {
 		t.Error("a peer shows an SVID of the old authority")
 	}

@@ -200,7 +200,7 @@ func (u *upgrading) keepers(what string, i int) {
 	u.t.Helper()
 	u.restart(u.Keeper(i), u.now)
 	u.eventually("all Keepers have their shares: "+what, func() error {
-		s, err := u.operator.Status(u.t.Context())
+		s, err := u.operator.VerifyKeepers(u.t.Context()) // the status may be a second old
 		if err != nil {
 			return err
 		}
