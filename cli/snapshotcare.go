@@ -128,7 +128,7 @@ func archiveRefused(err error) error {
 	case "under_way":
 		return hinted{err, "'spikectl snapshot schedule' shows what it came to"}
 	case "archive_forbidden", "archive_failed":
-		return hinted{err, "'spikectl snapshot probe --archive URL' says what the store lets whom do; 'spikectl status' how shipping stands"}
+		return hinted{err, "'spikectl status' shows how shipping stands; for a bucket, 'spikectl snapshot probe --archive URL' shows what the store allows"}
 	}
 	return needsRole(err, "superuser")
 }

@@ -212,7 +212,9 @@ func (s *Supervisor) readShares() (list []share.Share, err error) {
 		list = append(list, one)
 	}
 	if len(list) == 0 {
-		return nil, fmt.Errorf("every peer and Keeper was stopped, and there are no recovery shares in %s: this cluster cannot be opened any more but with shares that were written elsewhere: 'spikectl dev start all --wait 0s', then 'spikectl operator restore FILE --identity KEY'. Without any, begin another one: --dir", s.home.path("recovery"))
+		return nil, fmt.Errorf("every peer and Keeper was stopped, and there are no recovery shares in %s: "+
+			"this cluster cannot be opened any more without them. Put copies of the files spike.recovery.*.txt there, then run 'spikectl dev up' again. "+
+			"Without any, begin another cluster: --dir", s.home.path("recovery"))
 	}
 	return list, nil
 }
