@@ -2,6 +2,7 @@ package cli_test
 
 import (
 	"bytes"
+	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -12,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 
@@ -121,7 +123,7 @@ func TestHintsAreCommands(t *testing.T) {
 
 // follow WORDS [ARGUMENT…] runs the command that begins with these words and that the last
 // command has advised as 'spikectl …'. It takes the words in capitals from the environment
-// (THE_FILE for FILE), and adds the arguments at the end.
+// (THE_FILE for FILE, THE_ID for "--id …"), and adds the arguments at the end.
 func follow(ts *testscript.TestScript, neg bool, args []string) {
 	if len(args) == 0 {
 		ts.Fatalf("usage: follow WORDS [ARGUMENT...]")
@@ -133,6 +135,9 @@ func follow(ts *testscript.TestScript, neg bool, args []string) {
 		}
 		words := strings.Fields(m[1])
 		for i, word := range words {
+			if word == "…" {
+				word = strings.ToUpper(strings.TrimPrefix(words[i-1], "--"))
+			}
 			if value := ts.Getenv("THE_" + strings.TrimPrefix(word, "KEY=")); value != "" {
 				words[i] = value
 			}
@@ -143,6 +148,55 @@ func follow(ts *testscript.TestScript, neg bool, args []string) {
 		return
 	}
 	ts.Fatalf("nothing advises 'spikectl %s…' here", args[0])
+}
+
+// shows PATTERN COMMAND… repeats a command until its output matches, whatever its exit status.
+// It keeps only the match and the rest of that line, so "follow" cannot take another hint.
+func shows(ts *testscript.TestScript, neg bool, args []string) {
+	if neg || len(args) < 2 {
+		ts.Fatalf("usage: shows PATTERN COMMAND...")
+	}
+	pattern := regexp.MustCompile("(?:" + args[0] + ").*")
+	deadline := time.Now().Add(nodetest.Patience)
+	for {
+		err := ts.Exec(args[1], args[2:]...)
+		if text := pattern.FindString(ts.ReadFile("stdout") + ts.ReadFile("stderr")); text != "" {
+			fmt.Fprintln(ts.Stdout(), text)
+			return
+		}
+		if time.Now().After(deadline) {
+			ts.Fatalf("no match within %s; the command ends with %v", nodetest.Patience, err)
+		}
+		time.Sleep(50 * time.Millisecond) // a poll: the deadline above decides
+	}
+}
+
+// refuses NUMBER checks that a peer does not start, and prints its error.
+func refuses(ts *testscript.TestScript, _ bool, args []string) {
+	i, err := strconv.Atoi(args[0])
+	ts.Check(err)
+	if err = ts.Value("cluster").(*nodetest.Cluster).TryStart(i - 1); err == nil {
+		ts.Fatalf("the peer has started")
+	}
+	fmt.Fprintln(ts.Stderr(), err)
+}
+
+// configure SETTING VALUE changes a setting of all three peers, for their next start.
+func configure(ts *testscript.TestScript, _ bool, args []string) {
+	for i := range 3 {
+		ts.Value("cluster").(*nodetest.Cluster).Configure(i, func(cfg *node.Config) {
+			switch args[0] {
+			case "archive":
+				cfg.Archive = args[1]
+			case "auto-join":
+				cfg.AutoJoin = args[1]
+			case "restore-latest":
+				cfg.RestoreLatest = args[1] == "true"
+			default:
+				ts.Fatalf("unknown setting %q", args[0])
+			}
+		})
+	}
 }
 
 // peer and keeper start or stop a process of the script's own cluster. Their arguments are
@@ -172,7 +226,17 @@ func startOrStop(ts *testscript.TestScript, args []string, start, stop func(*nod
 // advice given there.
 func TestStates(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{Dir: "testdata/states", Cmds: commands, RequireUniqueNames: true,
+	runStates(t, "testdata/states")
+}
+
+// TestRareStates is like TestStates, for states that take several restarts or damaged files.
+func TestRareStates(t *testing.T) {
+	t.Parallel()
+	runStates(t, "testdata/rare")
+}
+
+func runStates(t *testing.T, dir string) {
+	testscript.Run(t, testscript.Params{Dir: dir, Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
 			use(env, c)
@@ -190,17 +254,14 @@ func TestStates(t *testing.T) {
 
 // followedBy names the tests that follow a hint without the command "follow".
 var followedBy = map[string]string{
-	"audit verify":        "TestNewCluster",                // with an edited log
-	"cluster members":     "TestNewCluster",                // its outcome cannot be made unknown on purpose
-	"cluster transfer":    "TestNewCluster",                // a leader without keys hands over within seconds
-	"dev":                 "TestDev",                       // runs the commands where they are advised
-	"key rekey":           "TestRekeyCrashesAnywhere",      // leaves a pending set, and runs the command again
-	"secret transact":     "TestCluster",                   // prints its help
-	"snapshot probe":      "TestProbe",                     // for stores that refuse requests
-	"object store status": "TestDev",                       // after a drain that was cancelled
-	"snapshot prune":      "TestCareWithAStoreThatRefuses", // where the peers may not prune
-	"snapshot restore":    "TestRestoreLive",               // with the code of the plan; for archives, TestREADME
-	"snapshot schedule":   "TestArchive",                   // a test cannot keep a drill running on purpose
+	"cluster members":     "TestNewCluster",        // its outcome cannot be made unknown on purpose
+	"cluster transfer":    "TestNewCluster",        // a leader without keys hands over within seconds
+	"dev":                 "TestDev",               // runs the commands where they are advised
+	"key rekey":           "TestRekeyInterrupted",  // while a share set is pending
+	"snapshot probe":      "TestHintsAboutABucket", // with a store that refuses objects
+	"object store status": "TestDev",               // after a drain that was cancelled
+	"snapshot prune":      "TestHintsAboutABucket", // where the peers may not prune
+	"snapshot schedule":   "TestHintsAboutABucket", // while a drill hangs
 }
 
 // A test runs each command that a message advises, in a state that shows the advice.
