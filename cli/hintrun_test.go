@@ -254,14 +254,14 @@ func runStates(t *testing.T, dir string) {
 
 // followedBy names the tests that follow a hint without the command "follow".
 var followedBy = map[string]string{
-	"cluster members":     "TestNewCluster",        // its outcome cannot be made unknown on purpose
-	"cluster transfer":    "TestNewCluster",        // a leader without keys hands over within seconds
-	"dev":                 "TestDev",               // runs the commands where they are advised
-	"key rekey":           "TestRekeyInterrupted",  // while a share set is pending
-	"snapshot probe":      "TestHintsAboutABucket", // with a store that refuses objects
-	"object store status": "TestDev",               // after a drain that was cancelled
-	"snapshot prune":      "TestHintsAboutABucket", // where the peers may not prune
-	"snapshot schedule":   "TestHintsAboutABucket", // while a drill hangs
+	"cluster members":     "TestHintAboutAnUnknownChangeOfMembers", // while the leader hangs
+	"cluster transfer":    "TestHintsAboutTheCollectorOfShares",    // while the leader is sealed
+	"dev":                 "TestDev",                               // runs the commands where they are advised
+	"key rekey":           "TestRekeyInterrupted",                  // while a share set is pending
+	"snapshot probe":      "TestHintsAboutABucket",                 // with a store that refuses objects
+	"object store status": "TestDev",                               // after a drain that was cancelled
+	"snapshot prune":      "TestHintsAboutABucket",                 // where the peers may not prune
+	"snapshot schedule":   "TestHintsAboutABucket",                 // while a drill hangs
 }
 
 // A test runs each command that a message advises, in a state that shows the advice.

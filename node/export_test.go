@@ -133,3 +133,10 @@ func (n *Node) SayOtherState() {
 		return map[string]any{"index": n.machine.View().Index(), "hash": fmt.Sprintf("%064d", 1)}, nil
 	})
 }
+
+// LateShare delivers a recovery share that was sent to this peer while it was the leader.
+func (n *Node) LateShare(ctx context.Context, share client.RestoreRequest) error {
+	_, err := peers.Ask[client.RestoreRequest, client.RestoreAnswer](ctx, replicated{n.cluster},
+		n.cfg.ID, "custody.share", share)
+	return err
+}

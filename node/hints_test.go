@@ -1,7 +1,6 @@
 package node_test
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"regexp"
@@ -20,7 +19,7 @@ import (
 
 // trySpikectl runs a command as the superuser at the first peer, and returns all its output.
 func trySpikectl(c *nodetest.Cluster, args ...string) (output string, status int) {
-	var out, errs bytes.Buffer
+	var out, errs safeBuffer // a slow command prints a note from another goroutine
 	global := []string{"--socket", c.Socket(nodetest.Role("superuser")), "--address", c.Address(0),
 		"--trust-root", nodetest.Domain, "--timeout", nodetest.Patience.String()}
 	status = cli.Main(ctx, append(global, args...), strings.NewReader(""), &out, &errs)
