@@ -203,7 +203,7 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		Version:              version.Release,
 		Reader:               in,
 		Writer:               out,
-		ErrWriter:            errOut,
+		ErrWriter:            shared(errOut),
 		HideVersion:          true,
 		EnableBashCompletion: true,
 		ExitErrHandler:       func(*cli.Context, error) {},
@@ -292,10 +292,16 @@ func noteQuiet(c *cli.Context) (heard func()) {
 }
 
 func noteQuietUntil(c *cli.Context, until string) (heard func()) {
+	printed := make(chan struct{})
 	note := time.AfterFunc(quiet, func() {
+		defer close(printed)
 		fmt.Fprintf(c.App.ErrWriter, "no answer yet; asking the peers again%s\n", until)
 	})
-	return func() { note.Stop() }
+	return sync.OnceFunc(func() {
+		if !note.Stop() {
+			<-printed
+		}
+	})
 }
 
 // connectBounded is connect without the note about missing answers.

@@ -5,6 +5,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"unicode/utf8"
 
 	"golang.org/x/term"
@@ -72,4 +73,24 @@ func visible(text string) string {
 		text = text[size:]
 	}
 	return b.String()
+}
+
+// shared makes w safe for the notes that other goroutines print. Files and terminals are safe already.
+func shared(w io.Writer) io.Writer {
+	switch w.(type) {
+	case *os.File, terminal:
+		return w
+	}
+	return &lockedWriter{w: w}
+}
+
+type lockedWriter struct {
+	mu sync.Mutex // guards w
+	w  io.Writer
+}
+
+func (l *lockedWriter) Write(p []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.w.Write(p)
 }
