@@ -257,7 +257,7 @@ var followedBy = map[string]string{
 	"cluster members":     "TestHintAboutAnUnknownChangeOfMembers", // while the leader hangs
 	"cluster transfer":    "TestHintsAboutTheCollectorOfShares",    // while the leader is sealed
 	"dev":                 "TestDev",                               // runs the commands where they are advised
-	"key rekey":           "TestRekeyInterrupted",                  // while a share set is pending
+	"key rekey":           "TestHintsAfterALostRace",               // while a share set is pending
 	"snapshot probe":      "TestHintsAboutABucket",                 // with a store that refuses objects
 	"object store status": "TestDev",                               // after a drain that was cancelled
 	"snapshot prune":      "TestHintsAboutABucket",                 // where the peers may not prune

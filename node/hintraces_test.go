@@ -66,24 +66,13 @@ func (b *breakpoints) runUntil(t *testing.T, words string, request func() string
 	paused, resume := context.WithCancel(t.Context())
 	reached, output := make(chan struct{}), make(chan string, 1)
 	b.waiting.Store(words, func() { close(reached); <-paused.Done() })
-	go func() { output <- retryPlacement(request) }()
+	go func() { output <- request() }()
 	select {
 	case <-reached:
 	case text := <-output:
 		t.Fatalf("the request ended before %q: %s", words, text)
 	}
 	return func() string { resume(); return <-output }
-}
-
-// retryPlacement repeats a command if a Keeper did not take its share, as the error advises. A peer
-// does not retry after a lost connection to a Keeper.
-func retryPlacement(run func() string) (output string) {
-	for range 3 {
-		if output = run(); !strings.Contains(output, "not every Keeper took its share") {
-			break
-		}
-	}
-	return output
 }
 
 // outputOf returns a function that runs a command and returns its output, whatever its exit status.
@@ -103,12 +92,9 @@ func interruptAt(t *testing.T, c *nodetest.Cluster, words, role string, args ...
 	b.waiting.Store(words, func() { interrupt() })
 	args = append(args, "--socket", c.Socket(nodetest.Role(role)), "--address", c.Address(0),
 		"--trust-root", nodetest.Domain, "--timeout", nodetest.Patience.String())
-	output := retryPlacement(func() string {
-		var output safeBuffer
-		cli.Main(running, args, strings.NewReader(""), io.Discard, io.MultiWriter(&output, &b))
-		return output.String()
-	})
-	return mustMatch(t, output, `Hint: .*`)
+	var output safeBuffer
+	cli.Main(running, args, strings.NewReader(""), io.Discard, io.MultiWriter(&output, &b))
+	return mustMatch(t, output.String(), `Hint: .*`)
 }
 
 // mustMatch returns the first match of pattern in text.
@@ -145,6 +131,12 @@ func TestHintsAfterALostRace(t *testing.T) {
 	c.Bootstrap()
 	hint := mustMatch(t, finish(), `another initialisation overtook.*`)
 	followUntil(t, c, hint, "status", `(?s): serving.*threshold 2`)
+
+	for _, command := range []string{"rotate", "status"} {
+		finish = b.runUntil(t, "custody.ledger.Commit", outputOf(c, "key", "rekey"))
+		follow(t, c, outputOf(c, "key", command)(), "key rekey --cancel")
+		follow(t, c, finish(), "key status")
+	}
 
 	finishRekey := b.runUntil(t, "custody.ledger.Commit", outputOf(c, "key", "rekey", "--threshold", "3"))
 	finishCancel := b.runUntil(t, "custody.ledger.Abandon", outputOf(c, "key", "rekey", "--cancel"))
@@ -194,7 +186,7 @@ func TestHintAboutAPeerBehindARekey(t *testing.T) {
 	for _, g := range gates {
 		g.close(true)
 	}
-	mustMatch(t, retryPlacement(outputOf(c, "key", "rekey")), `(?m)^committed:`)
+	spikectl(t, c, "key", "rekey")
 	output, _ := trySpikectl(c, "key", "rotate")
 	hint := mustMatch(t, output, `nexus-3 must get the new root key.*`)
 	followUntil(t, c, hint, "status", `could not get newer ones: .*keeper-1`)

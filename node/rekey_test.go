@@ -414,14 +414,7 @@ func TestRekeyInterrupted(t *testing.T) {
 		reason string
 		by     func() error
 	}{
-		{"superseded", func() error {
-			follow(t, c, fmt.Sprint(su.RotateKeys(ctx)), "key rekey --cancel")
-			return nil
-		}},
-		{"superseded", func() error {
-			follow(t, c, spikectl(t, c, "key", "status"), "key rekey --cancel")
-			return nil
-		}},
+		{"superseded", func() error { _, err := su.CancelRekey(ctx); return err }},
 		{"sealed_by_operator", func() error { return su.ForceSeal(ctx, "") }}, // force does not wait for the Keeper that hangs
 	} {
 		release := gates[1].hold() // the rekey has placed all shares but one
@@ -445,8 +438,6 @@ func TestRekeyInterrupted(t *testing.T) {
 		release()
 		if err := <-outcome; !errors.As(err, &e) || e.Reason != interrupt.reason {
 			t.Errorf("%s: %v", interrupt.reason, err)
-		} else if e.Reason == "superseded" {
-			follow(t, c, err.Error(), "key status")
 		}
 		if err := su.Unseal(ctx, ""); err != nil {
 			t.Fatal(err)

@@ -211,6 +211,9 @@ func (c *Client) ask(ctx context.Context, route string, body []byte, take func(a
 		return fmt.Errorf("keeper: %w", err)
 	}
 	req.Header.Set("Content-Type", "application/json")
+	// A Keeper may close an idle connection just as it is used. Every request can be repeated, and
+	// this entry lets net/http do so. It is not sent.
+	req.Header["Idempotency-Key"] = nil
 	resp, err := c.http.Do(req)
 	if err != nil {
 		return fmt.Errorf("keeper: %s: %w", c.name, err)
