@@ -97,7 +97,8 @@ func KeyError(err error) error {
 	case errors.Is(err, seal.ErrTooLarge):
 		return &secret.Error{Code: secret.CodeTooLarge, Message: "it is larger than what is encrypted in one piece", Cause: err}
 	}
-	return &secret.Error{Code: secret.CodeInternal, Message: "a record could not be decrypted; run 'spikectl status'", Cause: err}
+	return &secret.Error{Code: secret.CodeInternal, Cause: err,
+		Message: "a record could not be decrypted; the peer's log has the cause. 'spikectl status' counts damaged names and policies, but not values"}
 }
 
 func (k Keys) EncryptStream(dst io.Writer) (io.WriteCloser, error) {

@@ -144,7 +144,7 @@ func (ms *Members) allEmpty(ctx context.Context) error {
 		switch {
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY && data == nil:
 			data = &told{ErrWiped, fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data nothing is restored from the archive. With a majority of such peers, take those that lost theirs in again: "+
-				"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; without one, 'spikectl cluster recover' on one that has data. That data may be newer than the archive: keep it",
+				"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the newest data. That data may be newer than the archive: keep it",
 				ErrColdStart, id, r.GetClusterId(), r.GetIncarnation())}
 		case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
 			other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; if that is not wanted, start it with another, empty --data-dir", port.ErrForeignData, id, r.GetClusterId())

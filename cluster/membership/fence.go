@@ -60,7 +60,7 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	if known || ms.Settled() {
 		ms.apart.Store(apartTicks)
 		ms.alarms.Raise(alarm.PeerApart, fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) went on, and both serve. "+
-			"Stop %s, and compare the secrets of both. If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, and take it in again: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
+			"Keep applications away from %s, compare the secrets of both, then stop it. If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, start it, and take it in again: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
 			from, s.GetIncarnation(), m.GetIncarnation(), from, from))
 		if !known {
 			m.Apart = append(m.Apart, s.GetIncarnation())
