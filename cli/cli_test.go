@@ -216,7 +216,17 @@ func TestLocal(t *testing.T) {
 // TestDev runs scripts with the real programs, found through PATH.
 func TestDev(t *testing.T) {
 	t.Parallel()
-	testscript.Run(t, testscript.Params{Dir: "testdata/dev", Cmds: commands, RequireUniqueNames: true, RequireExplicitExec: true,
+	runPrograms(t, "testdata/dev")
+}
+
+// TestHintsOfPrograms follows the hints of programs that were started in a wrong way.
+func TestHintsOfPrograms(t *testing.T) {
+	t.Parallel()
+	runPrograms(t, "testdata/programs")
+}
+
+func runPrograms(t *testing.T, scripts string) {
+	testscript.Run(t, testscript.Params{Dir: scripts, Cmds: commands, RequireUniqueNames: true, RequireExplicitExec: true,
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", programs+string(filepath.ListSeparator)+env.Getenv("PATH"))
 			env.Defer(func() { // stop clusters that a failed script left running
