@@ -208,7 +208,8 @@ func follow(words io.Reader, say func(string, ...any), started func()) error {
 // Until the cluster serves, it also reports its progress to descriptor 3.
 func devSupervise(c *cli.Context) error {
 	starter := os.NewFile(3, "starter")
-	if _, err := starter.Stat(); err != nil {
+	// Without a starter, the runtime may have opened a file as this descriptor.
+	if info, err := starter.Stat(); err != nil || info.Mode()&os.ModeNamedPipe == 0 {
 		return usage("'spikectl dev up --detach' runs this")
 	}
 	syscall.CloseOnExec(3)
