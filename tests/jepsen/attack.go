@@ -126,9 +126,13 @@ func (r *run) bite(f *report.Fault, harm nemesis.Harm) {
 		return
 	}
 	n := r.recorder.OKs(from)
+	unexpected := n
+	if harm.MayDeny {
+		unexpected = r.recorder.Served(from)
+	}
 	for _, i := range harm.Silenced {
-		if n[i] > 0 {
-			r.problems = append(r.problems, fmt.Sprintf("%s, but %s answered %d operations meanwhile: it did not bite", f.What, harness.PeerName(i), n[i]))
+		if unexpected[i] > 0 {
+			r.problems = append(r.problems, fmt.Sprintf("%s, but %s answered %d operations meanwhile: it did not bite", f.What, harness.PeerName(i), unexpected[i]))
 		}
 	}
 	for _, i := range harm.Running {

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 	"github.com/spike-ha/spike-ha/tests/jepsen/nemesis"
 	"github.com/spike-ha/spike-ha/tests/jepsen/report"
 )
@@ -25,6 +26,35 @@ func TestAttackNeedsAFault(t *testing.T) {
 		r := &run{cell: Cell{Length: time.Minute}, nemesis: nemesis.Nemesis{Faults: c.planned}, faults: make([]report.Fault, c.done)}
 		if r.needsFault(c.lasted) != c.goesOn {
 			t.Errorf("%+v", c)
+		}
+	}
+}
+
+// A peer without a disk may repeat a denial. A peer that is cut off may not even do that.
+func TestWhatASilencedPeerMayAnswer(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		answer         string
+		mayDeny, valid bool
+	}{
+		{"denied", true, true},
+		{"allowed", true, false},
+		{"denied", false, false},
+	} {
+		r := &run{recorder: history.NewRecorder()}
+		r.recorder.Do(history.Op{Peer: 1}, func(op *history.Op) { op.Outcome, op.Out = history.OK, c.answer })
+		r.bite(&report.Fault{Done: -settle, End: time.Hour}, nemesis.Harm{Silenced: []int{1}, MayDeny: c.mayDeny})
+		if valid := len(r.problems) == 0; valid != c.valid {
+			t.Errorf("%+v: %q", c, r.problems)
+		}
+	}
+}
+
+func TestFloodsHarmNoOtherRun(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]bool{"flood": true, "hostile": true, "kill-one+hostile": true, "kill-one": false} {
+		if isAlone(name) != want {
+			t.Errorf("%s runs alone: %t", name, !want)
 		}
 	}
 }

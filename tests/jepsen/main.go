@@ -177,7 +177,7 @@ func (s *suite) each(ctx context.Context, names []string) {
 		if ctx.Err() != nil {
 			break
 		}
-		alone := slices.ContainsFunc(nemesis.All(), func(n nemesis.Nemesis) bool { return n.Name == name && n.Alone })
+		alone := isAlone(name)
 		if alone {
 			wait.Wait()
 		}
@@ -190,6 +190,12 @@ func (s *suite) each(ctx context.Context, names []string) {
 		}
 	}
 	wait.Wait()
+}
+
+// isAlone reports whether no other run may share the machine with this nemesis.
+func isAlone(name string) bool {
+	n, err := nemesis.Find(name, false)
+	return err == nil && n.Alone
 }
 
 // test runs end-to-end tests. Each of them is a run of its own.

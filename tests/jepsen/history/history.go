@@ -114,6 +114,11 @@ func (r *Recorder) Changes(since time.Duration) map[int]int {
 	return r.count(since, func(op Op) bool { return op.Outcome == OK && op.Index > 0 })
 }
 
+// Served is like OKs, without the denials.
+func (r *Recorder) Served(since time.Duration) map[int]int {
+	return r.count(since, func(op Op) bool { return op.Outcome == OK && op.Out != "denied" })
+}
+
 func (r *Recorder) count(since time.Duration, what func(Op) bool) map[int]int {
 	r.mu.Lock()
 	defer r.mu.Unlock()

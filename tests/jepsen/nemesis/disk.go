@@ -154,11 +154,11 @@ func (t *Target) suffering(fault faultfs.Fault, victims ...int) Harm {
 	}}
 }
 
-// silencing is like suffering, but the victims must answer nothing. When they are a majority, no
+// silencing is like suffering, but the victims may only deny. When they are a majority, no
 // peer has to answer.
 func (t *Target) silencing(fault faultfs.Fault, victims ...int) Harm {
 	harm := t.suffering(fault, victims...)
-	harm.Silenced, harm.Running = victims, nil
+	harm.Silenced, harm.Running, harm.MayDeny = victims, nil, true
 	if len(victims) == 1 {
 		harm.Running = t.peers(victims...)
 	}

@@ -187,5 +187,5 @@ func flood(ctx context.Context, t *Target, leader int) (Harm, error) {
 // than a peer waits.
 func floods() []Nemesis {
 	return []Nemesis{{Name: "flood", About: "callers without rights flood all ports of all processes, and honest newcomers are answered", Hold: 10 * time.Second,
-		Prepare: func(o *harness.Options) { o.Links = false }, Do: led(flood)}}
+		Alone: true, Prepare: func(o *harness.Options) { o.Links = false }, Do: led(flood)}}
 }

@@ -282,5 +282,5 @@ func (t *Target) memory(peer int) (bytes int, err error) {
 }
 
 func hostilities() []Nemesis {
-	return []Nemesis{{Name: "hostile", About: "huge, endless and deep bodies, streams reset at once, slow and idle connections, at every peer", Hold: 12 * time.Second, Do: hostile}}
+	return []Nemesis{{Name: "hostile", About: "huge, endless and deep bodies, streams reset at once, slow and idle connections, at every peer", Hold: 12 * time.Second, Alone: true, Do: hostile}}
 }

@@ -61,6 +61,9 @@ type Harm struct {
 	// of the fault. The run is invalid if one of them answers. Running are peers that must answer
 	// meanwhile.
 	Silenced, Running []int
+	// MayDeny means that silenced peers may still deny requests. A repeated denial needs no disk,
+	// because the audit log has the record of its series already.
+	MayDeny bool
 	// Excused are peers that may answer few requests during the fault.
 	Excused []int
 	// Bit, if set, is called after Undo. An error means that the fault had no effect, and makes the
@@ -91,8 +94,8 @@ type Nemesis struct {
 	Prepare func(*harness.Options)
 	// Privileged means that the nemesis needs root.
 	Privileged bool
-	// Alone means that no other run may share the machine. The suite delays packets itself, so a busy
-	// machine makes the fault worse than any that the cluster has to bear.
+	// Alone means that no other run may share the machine. One process carries the packets and serves
+	// the disks of all runs. So a flood stalls the disks of other runs, and other runs add to a delay.
 	Alone bool
 	// Workloads are the only workloads that are possible during the fault. nil means all usual
 	// ones.
@@ -132,6 +135,7 @@ func Find(name string, drawn bool) (Nemesis, error) {
 // example no leader. Then only one of the two must have an effect.
 func overlap(a, b Nemesis, drawn bool) Nemesis {
 	return Nemesis{Name: a.Name + "+" + b.Name, About: a.About + "; and " + b.About, Hold: max(a.Hold, b.Hold), Faults: min(a.Faults, b.Faults), Terms: a.terms() + b.terms(), Privileged: a.Privileged || b.Privileged, Workloads: slices.Concat(a.Workloads, b.Workloads),
+		Alone: a.Alone || b.Alone,
 		Prepare: func(o *harness.Options) {
 			for _, n := range []Nemesis{a, b} {
 				if n.Prepare != nil {
@@ -158,7 +162,7 @@ func overlap(a, b Nemesis, drawn bool) Nemesis {
 				After: func(ctx context.Context) error { return errors.Join(lower.after(ctx), upper.after(ctx)) }}
 			silenced := slices.Concat(lower.Silenced, upper.Silenced)
 			if !drawn {
-				both.Silenced = silenced
+				both.Silenced, both.MayDeny = silenced, lower.MayDeny || upper.MayDeny
 				return both, err
 			}
 			both.Excused = silenced
