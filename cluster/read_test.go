@@ -1,0 +1,134 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+
+	"github.com/hashicorp/raft"
+	"pgregory.net/rapid"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/storage"
+)
+
+// peerWithLog returns a peer that does not run Raft. The test writes and applies its entries.
+func peerWithLog(t *testing.T, log raft.LogStore) *Node {
+	n := &Node{life: newLife(testLogger(""))}
+	t.Cleanup(n.cancel)
+	cache, err := raft.NewLogCache(1, log)
+	must(t, err)
+	n.data, n.machine, n.reads = &storage.Data{Cache: cache}, machine.New(&journal{}, n.fail), newReads(n)
+	return n
+}
+
+func commandAt(index uint64) *raft.Log {
+	return &raft.Log{Index: index, Type: raft.LogCommand, Data: machine.Envelope([][]byte{{1}})}
+}
+
+// A lower index would allow a stale read. No state machine ever reaches the index of a barrier.
+// Rounds overlap, so their commit indexes come in any order.
+func TestReadIndexIsTheLastCommand(t *testing.T) {
+	t.Parallel()
+	rapid.Check(t, func(r *rapid.T) {
+		log := raft.NewInmemStore()
+		n := peerWithLog(t, log)
+		last := []uint64{0} // the last command at or below each index
+		for _, isCommand := range rapid.SliceOfN(rapid.Bool(), 1, 30).Draw(r, "log") {
+			index := uint64(len(last))
+			entry, command := commandAt(index), index
+			if !isCommand {
+				entry.Type, command = raft.LogBarrier, last[index-1]
+			}
+			must(t, log.StoreLog(entry))
+			last = append(last, command)
+		}
+		passed := uint64(0)
+		r.Repeat(map[string]func(*rapid.T){
+			"apply": func(*rapid.T) {
+				if passed = min(passed+1, uint64(len(last)-1)); last[passed] > n.Applied() {
+					n.machine.Apply(commandAt(passed))
+				}
+			},
+			"compact": func(*rapid.T) { must(t, log.DeleteRange(0, passed)) },
+			"read": func(r *rapid.T) {
+				commit := rapid.Uint64Max(uint64(len(last)-1)).Draw(r, "commit")
+				want := max(last[commit], n.Applied())
+				if got, err := n.reads.command(commit); got != want || err != nil {
+					r.Fatalf("the read index is %d (%v), want %d", got, err, want)
+				}
+			},
+		})
+	})
+}
+
+// unreadableLog answers every read with the error of get.
+type unreadableLog struct {
+	raft.LogStore
+	get func() error
+}
+
+func (l unreadableLog) GetLog(uint64, *raft.Log) error { return l.get() }
+
+func TestReadIndexCoversASnapshotTakenMeanwhile(t *testing.T) {
+	t.Parallel()
+	var n *Node
+	n = peerWithLog(t, unreadableLog{get: func() error {
+		n.machine.Apply(commandAt(4))
+		return raft.ErrLogNotFound
+	}})
+	if got, err := n.reads.command(5); got != 4 || err != nil || n.Err() != nil {
+		t.Errorf("the read index is %d (%v, %v), want 4", got, err, n.Err())
+	}
+}
+
+func TestReadIndexOfADamagedLogStopsThePeer(t *testing.T) {
+	t.Parallel()
+	damage := errors.New("damaged")
+	n := peerWithLog(t, unreadableLog{get: func() error { return damage }})
+	if _, err := n.reads.command(5); !errors.Is(err, damage) || !errors.Is(n.Err(), damage) {
+		t.Errorf("the read ends with %v, and the peer with %v", err, n.Err())
+	}
+}
+
+func TestReadIndexMustBeApplied(t *testing.T) {
+	t.Parallel()
+	n := peerWithLog(t, nil)
+	n.machine.Apply(commandAt(4))
+	must(t, n.waitApplied(t.Context(), 4))
+	gone, cancel := context.WithCancel(t.Context())
+	cancel()
+	if err := n.waitApplied(gone, 5); !errors.Is(err, ErrNotReady) {
+		t.Errorf("the caller has left: %v", err)
+	}
+	n.cancel()
+	if err := n.waitApplied(t.Context(), 5); !errors.Is(err, ErrStopped) {
+		t.Errorf("the peer has stopped: %v", err)
+	}
+}
+
+// A round that began before a read could miss a write that was acknowledged in between.
+func TestReadIndexIsOfALaterRound(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		begun, release := make(chan struct{}, 4), make(chan struct{})
+		g := newRounds(peerWithLog(t, nil), func(context.Context) (uint64, error) {
+			begun <- struct{}{}
+			number := uint64(len(begun))
+			<-release
+			return number, nil
+		})
+		var got [4]uint64
+		for i := range got {
+			go func() { got[i], _ = g.do(t.Context()) }()
+			synctest.Wait()
+		}
+		close(release)
+		synctest.Wait()
+		// Two rounds overlap. The callers that wait meanwhile share the third.
+		if want := [4]uint64{1, 2, 3, 3}; got != want {
+			t.Errorf("the callers got the rounds %v, want %v", got, want)
+		}
+	})
+}
