@@ -326,7 +326,7 @@ func printTroubles(w io.Writer, s client.Status) {
 	var reasons []string
 	peers := map[string][]string{}
 	for _, p := range s.Peers {
-		if p.Reachable && p.Sealed && p.Reason != "" && (s.Initialised || p.State == "forming") { // all others only wait for the root key
+		if p.Reachable && p.Sealed && p.Reason != "" {
 			if peers[p.Reason] == nil {
 				reasons = append(reasons, p.Reason)
 			}

@@ -46,7 +46,9 @@ func TestPrintStatus(t *testing.T) {
 			func(s *client.Status) { s.ClusterID, s.Initialised, s.Leader = "", false, "" }, "being formed: all peers must be up for that", []string{"sealed: a: " + reason}},
 		{"removed", []client.PeerStatus{peer("a", nil), peer("b", func(p *client.PeerStatus) { p.State = "removed" })}, func(s *client.Status) { s.AskedPeer, s.Leader = "b", "" },
 			"b was removed from the cluster: stop it, or ask another", nil},
-		{"new", []client.PeerStatus{peer("a", sealed)}, func(s *client.Status) { s.Initialised = false }, "waiting for its root key: run 'spikectl bootstrap'", nil},
+		{"new, with a problem", []client.PeerStatus{peer("a", sealed)}, func(s *client.Status) { s.Initialised = false },
+			"waiting for its root key: run 'spikectl bootstrap'", []string{"sealed: a: " + reason}},
+		{"new", []client.PeerStatus{peer("a", func(p *client.PeerStatus) { p.Sealed = true })}, func(s *client.Status) { s.Initialised = false }, "waiting for its root key: run 'spikectl bootstrap'", nil},
 		{"audit", []client.PeerStatus{peer("a", func(p *client.PeerStatus) { p.AuditFault = "broken" })}, nil,
 			"serving, with a fault in an audit log", []string{"a, audit log: broken"}},
 		{"alarm", []client.PeerStatus{peer("a", func(p *client.PeerStatus) {

@@ -162,6 +162,27 @@ func TestDataOfAnotherCluster(t *testing.T) {
 	}
 }
 
+// The problem would stay after the caller has gone, and hide later ones.
+func TestForeignCallerIsNoProblemOfARunningPeer(t *testing.T) {
+	t.Parallel()
+	c := newTestCluster(t, "n1", "n2")
+	c.startAll()
+	called := c.nodes["n2"]
+	c.leader()
+	eventually(t, "n2 refuses to form another cluster", func() bool {
+		conn, err := c.nodes["n1"].port.Ready(t.Context(), "n2")
+		if err != nil {
+			return false
+		}
+		answer, _ := peerpb.NewPeerClient(conn).Form(t.Context(),
+			&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_READY, ClusterId: make([]byte, 16), Incarnation: 1})
+		return answer.GetVerdict() == peerpb.FormResponse_VERDICT_FOREIGN
+	})
+	if problem := called.Status().Problem; errors.Is(problem, ErrForeignData) {
+		t.Error(problem)
+	}
+}
+
 func TestStartRefusesBadDirectories(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1")

@@ -6,6 +6,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
@@ -19,6 +20,18 @@ func reason(err error) string {
 		return e.Reason
 	}
 	return ""
+}
+
+// The status prints every reason. Waiting for the bootstrap is no problem.
+func TestPeerOfANewClusterLacksNoKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := newWorld(t).start(t, t.TempDir())
+		synctest.Wait()
+		if reason := p.Reason(); reason != "" {
+			t.Error(reason)
+		}
+	})
 }
 
 // A starting peer gets its keys from the Keepers, and a Keeper that lost its share gets it back.

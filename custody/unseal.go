@@ -62,7 +62,7 @@ func (c *Custody) runUnseal() {
 // explain stores the reason why this peer lacks the keys that it should have, and logs a new
 // reason.
 func (c *Custody) explain(err error) {
-	if err == nil {
+	if err == nil || errors.Is(err, seal.ErrNotInitialised) { // a new cluster has no keys to lack
 		c.setReason("")
 		return
 	}
@@ -71,7 +71,7 @@ func (c *Custody) explain(err error) {
 		reason = "it serves with the keys that it has, and could not get newer ones: " + reason
 	}
 	if c.setReason(reason) {
-		c.log.Warn("this peer has not the keys that it should have; it is tried again", "sealed", sealed, "reason", reason)
+		c.log.Warn("this peer lacks keys that it should have; retrying", "sealed", sealed, "reason", reason)
 	}
 }
 

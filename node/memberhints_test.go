@@ -3,7 +3,6 @@ package node_test
 import (
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -48,9 +47,9 @@ func moveAside(t *testing.T, dir string) string {
 }
 
 // withSecret starts a cluster in which every peer has the secret that wantSecret reads.
-func withSecret(t *testing.T, log slog.Handler) *nodetest.Cluster {
+func withSecret(t *testing.T) *nodetest.Cluster {
 	t.Helper()
-	c := nodetest.Booted(t, nodetest.Options{Log: log, Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
 	put(t, c.Client(nodetest.Role("superuser")), "kept", "value")
 	equalHashes(t, c, 0, 1, 2)
 	return c
@@ -96,7 +95,7 @@ func TestHintsAboutAnInterruptedRecovery(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := withSecret(t, nil)
+			c := withSecret(t)
 			stopPeers(c)
 			crash := errors.New("a crash after the first step")
 			_, _, err := membership.Recover(ctx, membership.Recovery{Dir: raftOf(c, 0),
@@ -114,12 +113,7 @@ func TestHintsAboutAnInterruptedRecovery(t *testing.T) {
 // A new cluster has formed, and one peer gets back the last disk of the previous cluster.
 func TestHintAboutTheLastDisk(t *testing.T) {
 	t.Parallel()
-	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { log.Close() })
-	c := withSecret(t, slog.NewTextHandler(log, nil))
+	c := withSecret(t)
 	stopPeers(c)
 	moveAside(t, c.DataDir(0))
 	moveAside(t, c.DataDir(1))
@@ -133,14 +127,7 @@ func TestHintAboutTheLastDisk(t *testing.T) {
 	}
 	c.Start(2)
 	c.Start(0)
-	var advice string
-	nodetest.Eventually(t, "the hint in the log", func() error {
-		text, err := os.ReadFile(log.Name())
-		if advice = string(regexp.MustCompile(`keep that data.*\n`).Find(text)); advice == "" {
-			return errors.Join(errors.New("it is not there"), err)
-		}
-		return nil
-	})
+	advice := awaitLine(t, c, "delete no data", "status")
 	stopPeers(c)
 	followRecover(t, c, advice, 2)
 	c.Start(2)
@@ -150,7 +137,7 @@ func TestHintAboutTheLastDisk(t *testing.T) {
 // One peer was recovered while the other two went on.
 func TestHintAboutAPeerApart(t *testing.T) {
 	t.Parallel()
-	c := withSecret(t, nil)
+	c := withSecret(t)
 	stopPeers(c)
 	_, incarnation, err := node.Recover(ctx, node.Recovery{DataDir: c.DataDir(2), Address: c.PeerAddress(2)})
 	if err != nil {
@@ -198,7 +185,7 @@ func TestHintAboutAPeerApart(t *testing.T) {
 func TestHintAboutARefusedColdStart(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
-	c := withSecret(t, nil)
+	c := withSecret(t)
 	stopPeers(c)
 	moveAside(t, c.DataDir(0))
 	for i := range 3 {

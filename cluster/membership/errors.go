@@ -43,7 +43,9 @@ var (
 	ErrRemoved = errors.New("this peer was removed from the cluster")
 
 	// errKeep is added to port.ErrForeignData when that data could be the last copy.
-	errKeep = errors.New("keep that data, it may be the last copy. Only if its cluster has permanently lost its majority, stop that peer and go on from it with 'spikectl cluster recover'. For a new cluster, start that peer with another, empty --data-dir")
+	errKeep = errors.New("delete no data, it may be the last copy. Check --data-dir of both peers. " +
+		"Only if the cluster that you want has permanently lost its majority, stop its peer and go on from it with 'spikectl cluster recover'. " +
+		"For a new cluster, start the peer that has old data with another, empty --data-dir")
 )
 
 // Errors of a data directory.

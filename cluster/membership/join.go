@@ -116,6 +116,10 @@ func (ms *Members) refusal(s standing, at string) error {
 	switch s.verdict {
 	case peerpb.AdmitResponse_VERDICT_FOREIGN:
 		m := ms.marker.Load()
+		if string(s.clusterID) != string(m.GetClusterId()) {
+			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
+				port.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeep)
+		}
 		return fmt.Errorf("%w: peer %s is of cluster %x incarnation %d, this peer has the data of %x incarnation %d",
 			port.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
 	case peerpb.AdmitResponse_VERDICT_WRONG_ID:

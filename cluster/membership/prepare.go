@@ -21,7 +21,10 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 	defer ms.step.Unlock()
 	verdict, err := ms.formFor(from, req)
 	if err != nil {
-		ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
+		// A running peer learns its own problems in belong, which also notices when they end.
+		if !ms.running.Load() {
+			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
+		}
 		if !errors.Is(err, ErrPeersDiffer) && !errors.Is(err, port.ErrForeignData) && !errors.Is(err, ErrNotRestoring) {
 			verdict = peerpb.FormResponse_VERDICT_FAILED
 		}
