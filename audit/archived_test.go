@@ -2,11 +2,13 @@ package audit_test
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"testing/iotest"
 
@@ -208,6 +210,87 @@ func TestArchivedCopyThatBreaksOff(t *testing.T) {
 		}}
 		if _, err := audit.VerifyArchived("nexus-1", []audit.Part{part}, 1, nil); !errors.Is(err, lost) {
 			t.Errorf("after %q: %v", begin, err)
+		}
+	}
+}
+
+// single returns a copy whose name says that it has one record. Without text it is unreadable.
+func single(incarnation, seq uint64, text string) audit.Part {
+	return audit.Part{Name: fmt.Sprintf("%d/%d", incarnation, seq), Incarnation: incarnation,
+		First: seq, Last: seq, Read: func(read func(io.Reader) error) error {
+			if text == "" {
+				return audit.ErrAltered
+			}
+			return read(strings.NewReader(text))
+		}}
+}
+
+func TestHowCopiesContinueOneAnother(t *testing.T) {
+	t.Parallel()
+	one := chained(audit.Record{})
+	head := fmt.Sprintf("%x", sha256.Sum256([]byte(one[:len(one)-1])))
+	next := func(incarnation, seq uint64, prev string) audit.Part {
+		return single(incarnation, seq, chained(audit.Record{Seq: seq, Prev: prev}))
+	}
+	broken := func(incarnation uint64, prev string) audit.Part {
+		r := audit.Record{Seq: 9, Op: audit.OpBreak, Detail: "lost", Prev: prev}
+		return single(incarnation, 9, chained(r))
+	}
+	for name, c := range map[string]struct {
+		first      string
+		second     audit.Part
+		want, says string
+	}{
+		"the same number":       {one, next(1, 1, head), "altered ", "has records to 1"},
+		"one number skipped":    {one, next(1, 3, head), "missing ", "records 2 to 2"},
+		"skipped at a restore":  {one, next(2, 3, head), "missing ", "records 2 to 2"},
+		"another hash":          {one, next(2, 2, "ab"), "altered ", "does not continue 1/1:"},
+		"torn before a restore": {one + "{", next(2, 2, head), "altered ", "before it was archived"},
+		"another name":          {one, single(2, 2, one), "altered ", "not those of its name"},
+		"no record":             {one, single(1, 2, "x\n"), "missing altered ", "has no records"},
+		"a break at a restore":  {one, broken(2, head), "broken ", "lost"},
+		"a break after a cut":   {one, broken(2, "ab"), "broken missing ", "before the break"},
+		"a break after damage":  {"", broken(1, head), "altered broken ", "cannot be read"},
+	} {
+		r, got := archived(t, []audit.Part{single(1, 1, c.first), c.second}).Report, ""
+		for _, f := range r.Findings {
+			got += f.Kind + " "
+		}
+		if got != c.want || r.Files != 2 || !strings.Contains(fmt.Sprint(r.Findings), c.says) {
+			t.Errorf("%s: %+v", name, r)
+		}
+	}
+	if r := archived(t, nil).Report; r.Peer != "nexus-1" || r.Files != 0 {
+		t.Errorf("without copies: %+v", r)
+	}
+}
+
+func TestLocalLogIsComparedFromItsFirstRecord(t *testing.T) {
+	t.Parallel()
+	lines := strings.SplitAfter(chained(audit.Record{}, audit.Record{}), "\n")
+	a, dir := archived(t, []audit.Part{single(1, 2, lines[1]), single(1, 1, lines[0])}), t.TempDir()
+	find(t, "copies in any order", a.Report, "")
+	if _, err := a.VerifyLocal(dir, nil, true); err == nil {
+		t.Error("a directory without a log passes")
+	}
+	for text, want := range map[string]string{
+		lines[0]:                       "ends at record 1, and the archive has its records to 2",
+		chained(audit.Record{By: "x"}): "to 1 are not those that the archive has in 1/1",
+	} {
+		store(t, dir, 1, text)
+		r, err := a.VerifyLocal(dir, nil, true)
+		if err != nil || !strings.Contains(fmt.Sprint(r.Findings), want) {
+			t.Errorf("%+v, %v; want %q", r, err, want)
+		}
+	}
+}
+
+func TestSpanEndsAtOrAfterItsName(t *testing.T) {
+	t.Parallel()
+	for first, want := range map[uint64]uint64{5: 5, 6: 0} {
+		_, last, err := audit.Span(store(t, t.TempDir(), first, chained(audit.Record{Seq: 5})))
+		if last != want || (err != nil) != (want == 0) {
+			t.Errorf("records %d to %d, %v", first, last, err)
 		}
 	}
 }

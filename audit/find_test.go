@@ -159,3 +159,79 @@ func TestFindThatCannotGoOn(t *testing.T) {
 		t.Errorf("%+v", page)
 	}
 }
+
+func TestFindPassesOverEachKindOfDamage(t *testing.T) {
+	t.Parallel()
+	for _, bad := range []string{"x\n", `{"seq":x,` + "\n", strings.Repeat("x", 64<<10) + "{}\n"} {
+		dir := t.TempDir()
+		store(t, dir, 1, chained(audit.Record{}, audit.Record{}))
+		store(t, dir, 3, bad+chained(audit.Record{Seq: 4}))
+		store(t, dir, 5, "")
+		page, err := audit.Find(t.Context(), dir, audit.Query{After: 1})
+		if err != nil || !page.Damaged || !page.End || len(page.Records) != 2 || page.Through != 4 {
+			t.Errorf("%.20q: %+v, %v", bad, page, err)
+		}
+	}
+}
+
+// Damage in a file shows whether Find has read that file.
+func TestFindReadsOnlyFilesThatCanMatch(t *testing.T) {
+	t.Parallel()
+	dir, at := t.TempDir(), time.Unix(1e9, 0)
+	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || !page.End {
+		t.Errorf("without files: %+v, %v", page, err)
+	}
+	store(t, dir, 5, chained(audit.Record{Seq: 5, Time: at})+"x\n")
+	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.First != 5 {
+		t.Errorf("with one file: %+v, %v", page, err)
+	}
+	store(t, dir, 7, chained(audit.Record{Seq: 7, Time: at.Add(time.Hour)}))
+	for _, c := range []struct {
+		query audit.Query
+		reads bool
+	}{
+		{audit.Query{After: 5}, true}, {audit.Query{After: 6}, false}, {audit.Query{After: 7}, false},
+		{audit.Query{Since: at.Add(2 * time.Hour)}, true},
+		{audit.Query{Since: at.Add(2*time.Hour + 1)}, false},
+		{audit.Query{Until: at.Add(-time.Hour)}, true},
+		{audit.Query{Until: at.Add(-time.Hour - 1)}, false},
+	} {
+		page, err := audit.Find(t.Context(), dir, c.query)
+		if err != nil || page.Damaged != c.reads || page.Through < c.query.After || !page.From.Equal(at) {
+			t.Errorf("%+v: %+v, %v", c.query, page, err)
+		}
+	}
+}
+
+func TestPageEndsAtOneMebibyte(t *testing.T) {
+	t.Parallel()
+	dir, text := t.TempDir(), []byte{}
+	for i := range 33 {
+		text = fmt.Appendf(text, `{"seq":%d,"by":"%s"}`+"\n", 10+i, strings.Repeat("x", 32<<10-18))
+	}
+	store(t, dir, 10, string(text))
+	page, err := audit.Find(t.Context(), dir, audit.Query{})
+	if err != nil || len(page.Records) != 32 || page.End || page.Through != 41 {
+		t.Errorf("%d records to number %d, end %t, %v", len(page.Records), page.Through, page.End, err)
+	}
+}
+
+// The caller would otherwise ask for the same page without end.
+func TestFullPageWithoutProgressIsAnError(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	store(t, dir, 1, strings.Repeat("{}\n", 501))
+	if _, err := audit.Find(t.Context(), dir, audit.Query{}); !errors.Is(err, audit.ErrDamaged) {
+		t.Error(err)
+	}
+}
+
+func TestEndOfASeriesMatchesEveryPath(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	store(t, dir, 1, chained(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseCounted, Count: 7}))
+	got, _, _ := found(t, dir, audit.Query{Paths: []string{"a"}})
+	if len(got) != 1 || got[0].Count != 7 {
+		t.Errorf("%+v", got)
+	}
+}

@@ -3,6 +3,7 @@ package audit
 import (
 	"encoding/json"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 )
@@ -43,5 +44,15 @@ func same(t *testing.T, r Record) {
 	want, err := json.Marshal(r)
 	if got := r.appendLine(nil); err != nil || string(got) != string(want) {
 		t.Errorf("the line is %s, not %s (%v)", got, want, err)
+	}
+}
+
+// Existing logs have these words, so they must not change.
+func TestWordsOfTheFormat(t *testing.T) {
+	got := strings.Join([]string{PhaseDecision, PhaseIntent, PhaseOutcome, PhaseSeries, PhaseCounted,
+		Allow, Deny, Refuse, OpFile, OpBreak, OpCounted}, " ")
+	if got != "decision intent outcome series counted allow deny refuse "+
+		"audit.file audit.break audit.counted" {
+		t.Error(got)
 	}
 }

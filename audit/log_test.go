@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/spike-ha/spike-ha/audit"
@@ -139,6 +140,71 @@ func TestOpenThatCannotResume(t *testing.T) {
 		}
 		if log = open(t, dir, 0); log.Count() != 4 {
 			t.Errorf("%s: %d records", obstacle, log.Count())
+		}
+	}
+}
+
+func TestFileEndsAtItsSizeAfterARestart(t *testing.T) {
+	t.Parallel()
+	for room, want := range []int{2, 1} {
+		dir, text := t.TempDir(), chained(audit.Record{})
+		store(t, dir, 1, text)
+		fill(t, open(t, dir, int64(len(text)+room)), 1)
+		if got := files(t, dir); len(got) != want {
+			t.Errorf("with room for %d bytes: %q", room, got)
+		}
+	}
+}
+
+// Open must not take a file with one bad line for the remains of a rotation, which it removes.
+func TestOpenKeepsAFileWithOneBadLine(t *testing.T) {
+	t.Parallel()
+	for _, text := range []string{
+		"no record\n", `{"seq":1,"op":"audit.file"}` + "\n", strings.Repeat("x", 64<<10),
+	} {
+		dir := t.TempDir()
+		path := store(t, dir, 1, text)
+		_, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"})
+		if !errors.Is(err, audit.ErrDamaged) || string(contents(t, dir)[path]) != text {
+			t.Errorf("%.40q: %v", text, err)
+		}
+	}
+}
+
+func TestReconcileWithoutTheAnchoredFile(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	store(t, dir, 5, chained(audit.Record{Seq: 5}))
+	log := open(t, dir, 0)
+	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err != nil || log.Count() != 6 {
+		t.Error("without the file:", ok, err, log.Count())
+	}
+	if err := os.RemoveAll(dir); err != nil {
+		t.Fatal(err)
+	}
+	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err == nil || log.Count() != 6 {
+		t.Error("without the directory:", ok, err, log.Count())
+	}
+}
+
+func TestNoFileStaysOpen(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	store(t, dir, 1, chained(audit.Record{})+"\x00\n")
+	log := open(t, dir, 1)
+	fill(t, log, 1)
+	found(t, dir, audit.Query{})
+	unfinished(t, dir, 3)
+	copies(t, dir, 1)
+	verify(t, dir, nil)
+	log.Close()
+	links, _ := filepath.Glob("/proc/self/fd/*")
+	if len(links) == 0 {
+		t.Skip("the system does not list open files")
+	}
+	for _, link := range links {
+		if path, _ := os.Readlink(link); strings.HasPrefix(path, dir) {
+			t.Error(path, "is open")
 		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -138,5 +139,96 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 	}
 	if report, err := Verify(dir, nil); err != nil || len(report.Findings) != 0 || report.Records != kept+1 {
 		t.Errorf("%+v, %v", report, err)
+	}
+}
+
+// opened returns a new log, which ends with the test.
+func opened(t *testing.T, fileBytes int64) *Log {
+	t.Helper()
+	l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", FileBytes: fileBytes})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { l.Close() })
+	return l
+}
+
+func TestFailedFsyncEndsTheLog(t *testing.T) {
+	t.Parallel()
+	for name, do := range map[string]func(*Log) error{
+		"Anchor":    func(l *Log) error { _, err := l.Anchor(); return err },
+		"Reconcile": func(l *Log) error { _, err := l.Reconcile(Anchor{Count: 1}); return err },
+		"Close":     (*Log).Close,
+	} {
+		l := opened(t, 0)
+		unsyncable(t, l)
+		if err := l.Append(Record{}, false); err != nil || l.Syncs() != 1 {
+			t.Fatalf("%d fsyncs, want only that of Open: %v", l.Syncs(), err)
+		}
+		first := do(l)
+		count := l.Count()
+		for i, err := range []error{first, l.Append(Record{}, false), l.write(), l.sync(), l.Err()} {
+			if !errors.Is(err, ErrNotDurable) || l.Count() != count {
+				t.Errorf("%s, call %d: %v, and %d more records", name, i, err, l.Count()-count)
+			}
+		}
+		select {
+		case <-l.Lost():
+		default:
+			t.Errorf("%s: the loss is not signalled", name)
+		}
+	}
+}
+
+// A rotation may close the file of a concurrent fsync. It has made that file durable itself.
+func TestFsyncOfARotatedFileSucceeds(t *testing.T) {
+	t.Parallel()
+	l := opened(t, 1)
+	previous := l.file
+	if err := l.Append(Record{}, false); err != nil {
+		t.Fatal(err)
+	}
+	defer l.file.Close()
+	l.file = previous
+	if err := l.sync(); err != nil || previous.Close() == nil {
+		t.Error("the previous file is open, or its fsync fails:", err)
+	}
+}
+
+// A write fills one file and cannot create the next. Only the rest waits, and is written once.
+func TestWriteThatFailsBetweenFiles(t *testing.T) {
+	t.Parallel()
+	l := opened(t, 1)
+	taken := filepath.Join(l.cfg.Dir, fileName(3))
+	if err := os.WriteFile(taken, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	l.chain(Record{Op: "of a concurrent caller"})
+	if err := l.Append(Record{}, false); !errors.Is(err, os.ErrExist) {
+		t.Fatal(err)
+	}
+	if err := errors.Join(os.Remove(taken), l.Close()); err != nil || l.pending != 0 {
+		t.Errorf("%d bytes still wait: %v", l.pending, err)
+	}
+	if r, err := Verify(l.cfg.Dir, nil); err != nil || len(r.Findings) > 0 || r.Records != 4 {
+		t.Errorf("%+v, %v", r, err)
+	}
+}
+
+func TestRewriteReportsItsFailures(t *testing.T) {
+	t.Parallel()
+	path := opened(t, 0).file.Name()
+	for _, mode := range []int{os.O_RDWR, os.O_RDONLY, os.O_WRONLY} {
+		file, err := os.OpenFile(path, mode, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := rewrite(file, 1); (err == nil) != (mode == os.O_RDWR) {
+			t.Errorf("mode %d: %v", mode, err)
+		}
+		if mode == os.O_WRONLY && setAside(file, 0) == nil {
+			t.Error("unreadable records count as set aside")
+		}
+		file.Close()
 	}
 }

@@ -2,6 +2,9 @@ package audit_test
 
 import (
 	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -223,5 +226,63 @@ func TestVerifyOfFilesThatDoNotBelong(t *testing.T) {
 	}
 	if strings.Join(kinds, " ") != "missing foreign altered foreign" || report.Records != whole.Records || report.Peer != whole.Peer {
 		t.Errorf("%+v", report)
+	}
+}
+
+// chained returns the text of a file with these records. Their numbers continue from the first.
+func chained(records ...audit.Record) string {
+	var text []byte
+	var at audit.Anchor
+	for _, r := range records {
+		r.Seq, r.Op = cmp.Or(r.Seq, at.Count+1), cmp.Or(r.Op, audit.OpFile)
+		r.Peer, r.Prev = "nexus-1", cmp.Or(r.Prev, fmt.Sprintf("%x", at.Head))
+		line, _ := json.Marshal(r)
+		at = audit.Anchor{Count: r.Seq, Head: sha256.Sum256(line)}
+		text = append(append(text, line...), '\n')
+	}
+	return string(text)
+}
+
+// store writes the file of a log that begins with record first, and returns its path.
+func store(t *testing.T, dir string, first uint64, text string) string {
+	t.Helper()
+	path := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", first))
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+func TestFindingsHaveTheirKindAndLine(t *testing.T) {
+	t.Parallel()
+	one := chained(audit.Record{})
+	sized := func(size int) string {
+		return chained(audit.Record{By: strings.Repeat("x", size-len(one)-len(`,"by":""`))})
+	}
+	for name, c := range map[string]struct {
+		text     string
+		anchored uint64 // count of an anchor that no record has
+		want     string
+	}{
+		"the longest line":    {sized(64 << 10), 0, ""},
+		"a longer line":       {one + sized(64<<10+2), 0, "altered:2 "},
+		"no records":          {one + "x\nx\n", 0, "altered:2 "},
+		"a newer format":      {chained(audit.Record{Format: 2}) + "x\n", 0, "missing:1 altered:1 "},
+		"a skipped number":    {chained(audit.Record{}, audit.Record{Seq: 3}), 0, "missing:2 "},
+		"no opening record":   {chained(audit.Record{Op: "x"}), 0, "missing:1 "},
+		"one zero":            {one + "\x00\nx\n", 0, ""},
+		"another last record": {one, 1, "altered:0 "},
+		"one record less":     {one, 2, "missing:0 "},
+	} {
+		dir, got := t.TempDir(), ""
+		path := store(t, dir, 1, c.text)
+		for _, f := range verify(t, dir, &audit.Anchor{Count: c.anchored}).Findings {
+			if got += fmt.Sprintf("%s:%d ", f.Kind, f.Line); f.File != filepath.Base(path) {
+				t.Errorf("%s: %+v", name, f)
+			}
+		}
+		if got != c.want {
+			t.Errorf("%s: %q, want %q", name, got, c.want)
+		}
 	}
 }

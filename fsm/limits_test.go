@@ -403,3 +403,14 @@ func TestUnknownFieldsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestLargestResealedValue(t *testing.T) {
+	t.Parallel()
+	value, v := make([]byte, fsm.MaxSecretValue+1), resealed("absent", 1, 1, "")
+	for over := range 2 {
+		v.Value = value[:fsm.MaxSecretValue+over]
+		if r := do(t, founded(t, nil), reseal(v)); (r.Code == fsmpb.Code_INVALID) != (over > 0) {
+			t.Error(over, r)
+		}
+	}
+}

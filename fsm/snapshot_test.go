@@ -253,3 +253,28 @@ func TestNoRaiseBeforeFounding(t *testing.T) {
 		}
 	}
 }
+
+// Each of these forgeries is refused for its own fault, before the hashes are compared.
+func TestSnapshotFieldsMustFitTogether(t *testing.T) {
+	t.Parallel()
+	good := snapshot(t, after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, refusal("a")), beginRestore(1, after(t).View())).View())
+	const header, result, area = 0, 3, 5
+	type recs = []*fsmpb.SnapshotRecord
+	for why, forge := range map[string]func(recs){
+		"write-id results out of order":      func(r recs) { r[header].GetHeader().RefusalFloor = 4 },
+		"unknown field in a write-id result": func(r recs) { r[result].GetWindow().Operations[0].ProtoReflect().SetUnknown(unknownField) },
+		"a write-id result of too many operations": func(r recs) {
+			r[result].GetWindow().Operations = []*fsmpb.OperationResult{{Versions: numbers(1000)}, {Versions: numbers(65)}}
+		},
+		"bad staging area": func(r recs) {
+			s := r[area].GetStaging()
+			s.Partial, s.Secrets, s.Policies = true, 1, 1
+		},
+	} {
+		list := records(t, good)
+		forge(list)
+		if got := restoring(t, assemble(t, good[:magicLen], list)); got != why {
+			t.Errorf("%s, want %s", got, why)
+		}
+	}
+}

@@ -460,3 +460,26 @@ func TestDifferenceOfSecrets(t *testing.T) {
 		t.Error(d)
 	}
 }
+
+// A chunk is checked against the chunks before it, also after a restart.
+func TestChunksContinueWhatIsStaged(t *testing.T) {
+	t.Parallel()
+	from := after(t, put("a", 0, 1, "x"), put("a", 2, 2, "y"), putPolicy("p", 0, "x")).View()
+	other := after(t, put("b", 0, 1, "x"), put("b", 2, 2, "y")).View()
+	a, b := chunks(1, from, 1), chunks(1, other, 1) // one chunk for each version and policy
+	for why, pair := range map[string][2]*fsmpb.Command{
+		"":                                 {a[0], a[1]},
+		"not the secret that was to go on": {a[0], b[1]},
+		"versions out of order":            {a[0], a[0]},
+		"a secret after a policy":          {a[2], a[0]},
+		"policies out of order":            {a[2], a[2]},
+		"secrets out of order":             {chunks(1, other, 1<<20)[0], b[0]},
+	} {
+		pair[0].GetRestoreChunk().Sequence = 1
+		m := restarted(t, after(t, beginRestore(1, from), pair[0]))
+		pair[1].GetRestoreChunk().Sequence = 2
+		if r := do(t, m, pair[1]); r.Reason != why {
+			t.Errorf("%v, want %q", r, why)
+		}
+	}
+}

@@ -164,3 +164,20 @@ func TestOrderOfSnapshotRecords(t *testing.T) {
 		}
 	}
 }
+
+// The highest level in a command counts, however it is encoded.
+func TestLevelOfACommandCannotBeHidden(t *testing.T) {
+	t.Parallel()
+	for _, b := range [][]byte{
+		varint(1, 1<<32+1),
+		slices.Concat(varint(1, fsm.Level+1), varint(1, 1)),
+		slices.Concat(unknownField, varint(1, fsm.Level+1)),
+	} {
+		if _, err := founded(t, nil).Apply(2, 1, [][]byte{b}); !errors.As(err, new(*fsm.ErrUnknownLevel)) {
+			t.Errorf("%x: %v", b, err)
+		}
+	}
+	if r := apply(t, founded(t, nil), 2, nested(22))[0]; r.Reason != "no format level" {
+		t.Error(r)
+	}
+}

@@ -23,3 +23,11 @@ func TestSelectionsAreBounded(t *testing.T) {
 		t.Errorf("%d selections are kept, want 4096", kept)
 	}
 }
+
+func TestRulesOfACallerAreSelectedOnce(t *testing.T) {
+	t.Parallel()
+	s := NewSet()
+	if first := s.rulesOf("a"); s.rulesOf("b") == first || s.rulesOf("a") != first {
+		t.Error("the set does not keep one selection for each caller")
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"regexp"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -363,5 +364,100 @@ func TestPoliciesGoByName(t *testing.T) {
 	}
 	if l := s.Listed(secret.Caller{ID: "x", Role: secret.RoleNexus}); len(l) != 0 {
 		t.Error("policies let a peer list", l)
+	}
+}
+
+// Overlapping patterns add up to their names, and to no others.
+func TestListedIsNoWiderThanThePatterns(t *testing.T) {
+	t.Parallel()
+	const all = "a a-b a/b a/c a0 ab abc ac b c"
+	kinds := map[string]secret.MatchKind{"exact": secret.Exact, "prefix": secret.Prefix, "glob": secret.Glob, "regexp": secret.Regexp}
+	for patterns, want := range map[string]string{
+		"exact:a":                 "a",
+		"prefix:a/":               "a a/b a/c",
+		"glob:b*":                 "b",
+		"glob:ab* glob:ac*":       "ab abc ac",
+		"exact:ab glob:ab*":       "ab abc",
+		"glob:a/* exact:a/b":      "a/b a/c",
+		"exact:c exact:b exact:a": "a b c",
+		"glob:** exact:a exact:b": all,
+		"regexp:^ab$":             "ab abc",
+		"regexp:ab.*":             "ab abc",
+		"regexp:((ab))":           "ab abc",
+		"regexp:(?i)AB":           all,
+		"regexp:[ac]b":            all,
+		"regexp:^a$|^b$":          all,
+		"regexp:(^a)b$":           all,
+	} {
+		var list []*policy.Compiled
+		for i, p := range strings.Fields(patterns) {
+			kind, text, _ := strings.Cut(p, ":")
+			list = append(list, compiled(t, fmt.Sprint("p", i), secret.Pattern{Kind: secret.Exact, Text: web},
+				secret.Pattern{Kind: kinds[kind], Text: text}, secret.List))
+		}
+		listed := policy.NewSet(list...).Listed(app(web))
+		got := slices.DeleteFunc(strings.Fields(all), func(name string) bool { return !listed.Has(secret.Path(name)) })
+		if strings.Join(got, " ") != want {
+			t.Errorf("%s: %q, want %q", patterns, got, want)
+		}
+	}
+}
+
+// Every peer gives the same reason: the policy with the shortest literal, and then the first name.
+func TestReasonOfADecisionIsStable(t *testing.T) {
+	t.Parallel()
+	var list []*policy.Compiled
+	for i := range 64 {
+		list = append(list, compiled(t, fmt.Sprintf("p%02d", i), secret.Pattern{Kind: secret.Exact, Text: web},
+			secret.Pattern{Kind: secret.Prefix, Text: strings.Repeat("a/", max(1, 33-i))}, secret.Read))
+	}
+	for role, by := range map[secret.Role]string{secret.RoleNone: "policy p32", secret.RoleAdmin: "policy p32",
+		secret.RoleLite: "policy p32", secret.RoleSuperuser: "role superuser"} {
+		for _, path := range []string{"a", strings.Repeat("a/", 40) + "a"} {
+			if d := policy.NewSet(list...).Decide(secret.Caller{ID: web, Role: role}, secret.Read, secret.Path(path)); d.By != by {
+				t.Errorf("role %q on %s: %+v", role, path, d)
+			}
+		}
+	}
+}
+
+// An error names the argument and the fault. It never quotes the pattern, which is secret.
+func TestErrorsNameThePatternWithoutQuotingIt(t *testing.T) {
+	t.Parallel()
+	check := func(err error, subject, why string) {
+		t.Helper()
+		e, ok := err.(*secret.Error)
+		if !ok || e.Subject != subject || !strings.Contains(e.Message, why) || strings.Contains(e.Message, "acme") ||
+			(e.Reason == "pattern_not_anchored") != (why == "not anchored") {
+			t.Errorf("%#v, want %s: %s", err, subject, why)
+		}
+	}
+	good := secret.Pattern{Kind: secret.Exact, Text: "a"}
+	for bad, why := range map[secret.Pattern]string{
+		{Kind: secret.Exact}:                  "1 to 500",
+		{Kind: secret.Exact, Text: "acme\n"}:  "printable",
+		{Kind: secret.Prefix, Text: "/"}:      "matches nothing",
+		{Kind: secret.Regexp, Text: "(acme"}:  "not a valid",
+		{Kind: secret.Regexp, Text: `\Qacme`}: "not a valid", // it would quote the added anchor
+		{Text: "acme"}:                        "kind",
+	} {
+		_, err := policy.Check(secret.Policy{Name: "p", SPIFFEID: bad, Path: good, Permissions: secret.Read})
+		check(err, "SPIFFE id pattern", why)
+		_, err = policy.Check(secret.Policy{Name: "p", SPIFFEID: good, Path: bad, Permissions: secret.Read})
+		check(err, "path pattern", why)
+	}
+	for text, why := range map[string]string{"^acme$": "does not allow", "^spiffe://(acme$": "not a valid", "spiffe://acme": "not anchored"} {
+		_, err := policy.FromWire("id", text, true)
+		check(err, "id", why)
+	}
+}
+
+// A SPIKE client reads back the text that it wrote.
+func TestAnchoredPatternKeepsItsText(t *testing.T) {
+	t.Parallel()
+	for _, text := range []string{"^a$", "^a$|^b$", "(^a$)"} {
+		if p, err := policy.FromWire("path", text, false); err != nil || policy.ToWire(p) != text {
+			t.Errorf("%q became %q, %v", text, policy.ToWire(p), err)
+		}
 	}
 }

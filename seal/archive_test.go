@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"strings"
 	"testing"
 
 	"github.com/spike-ha/spike-ha/seal"
@@ -130,5 +131,38 @@ func TestReinstate(t *testing.T) {
 	peer.Lock()
 	if _, _, err := peer.Reinstate(st); !errors.Is(err, seal.ErrSealed) {
 		t.Error(err)
+	}
+}
+
+// A tag of 12 to 32 bytes is valid for its own name only, also after a rotation.
+func TestArchiveTagsFitOneName(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1, 1)
+	old, err := w.first.ArchiveTag("a")
+	noError(t, err)
+	noError(t, rotate(w.first, w.ledger))
+	tag, err := w.first.ArchiveTag("a")
+	if err != nil || tag == old {
+		t.Fatal("the new key is not used:", err)
+	}
+	for i, c := range []struct {
+		name string
+		tag  []byte
+		want bool
+		err  error
+	}{
+		{"a", tag[:], true, nil},
+		{"a", old[:], true, nil},
+		{"a", tag[:12], true, nil},
+		{"a", tag[:11], false, nil},
+		{"a", nil, false, nil},
+		{"a", append(tag[:], 0), false, nil},
+		{"a", append(tag[:31:31], ^tag[31]), false, nil},
+		{"b", tag[:], false, nil},
+		{strings.Repeat("a", 8193), tag[:], false, seal.ErrTooLarge},
+	} {
+		if got, err := w.first.IsArchiveTag(c.name, c.tag); got != c.want || !errors.Is(err, c.err) {
+			t.Errorf("%d: %t, %v", i, got, err)
+		}
 	}
 }

@@ -485,3 +485,24 @@ func TestSharesStayOutOfLogs(t *testing.T) {
 		t.Error("not wiped")
 	}
 }
+
+func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 3, 2)
+	c := w.collected(t)
+	shares, err := w.first.Recovery(w.now())
+	noError(t, err)
+	for _, s := range shares {
+		index := s.Index%3 + 1
+		p, err := c.Add(w.now(), index, s.Bytes[:])
+		want := fmt.Sprintf("index %d was given and it is share %d", index, s.Index)
+		if !strings.HasSuffix(fmt.Sprint(err), want) || p.Remaining != 0 || !slices.Equal(p.Given, []int{1, 2, 3}) {
+			t.Errorf("%+v, %v", p, err)
+		}
+	}
+	c.Close()
+	var few *seal.NotEnoughError
+	if err := w.first.UnsealWith(w.now(), c); !errors.As(err, &few) || few.Good != 0 || few.Needed != 2 {
+		t.Error("after Close:", err)
+	}
+}

@@ -325,3 +325,33 @@ func health(reports []seal.KeeperReport) map[string]seal.Health {
 	}
 	return out
 }
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// collected returns a Collector with all recovery shares.
+func (w *world) collected(t *testing.T) *seal.Collector {
+	t.Helper()
+	shares, err := w.first.Recovery(w.now())
+	noError(t, err)
+	c := seal.NewCollector()
+	t.Cleanup(c.Close)
+	for _, s := range shares {
+		_, err := c.Add(w.now(), s.Index, s.Bytes[:])
+		noError(t, err)
+	}
+	return c
+}
+
+// withSet returns st with a changed copy of its committed set.
+func withSet(st seal.State, change func(*seal.ShareSet)) seal.State {
+	set := *st.Committed
+	set.Fingerprints, set.Keepers = slices.Clone(set.Fingerprints), slices.Clone(set.Keepers)
+	change(&set)
+	st.Committed = &set
+	return st
+}

@@ -254,3 +254,60 @@ func TestRefillRefusesABadShareSet(t *testing.T) {
 		}
 	}
 }
+
+func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1, 1)
+	for i, c := range []struct {
+		faults
+		want   seal.KeeperReport
+		placed int
+	}{
+		{faults{}, seal.KeeperReport{Health: seal.Good, Settled: true}, 0},
+		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.Good}, 0},
+		{faults{fetchErr: seal.ErrNotMember}, seal.KeeperReport{Health: seal.Refusing, Detail: seal.ErrNotMember.Error()}, 1},
+		{faults{fetchErr: seal.ErrForeignSet}, seal.KeeperReport{Health: seal.Foreign, Detail: seal.ErrForeignSet.Error()}, 0},
+		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{Health: seal.Unreachable, Detail: "it did not answer in time"}, 0},
+		{faults{corrupt: true}, seal.KeeperReport{Health: seal.Wrong, Detail: "it does not have the share that it was given"}, 1},
+	} {
+		k := w.keepers[0]
+		k.faults, k.placed = c.faults, 0
+		c.want.Name, c.want.Index = k.name, 1
+		got, err := w.first.Refill(t.Context(), w.now(), w.all())
+		if !slices.Equal(got, []seal.KeeperReport{c.want}) || k.placed != c.placed {
+			t.Errorf("%d: %+v, %v; %d shares placed", i, got, err, k.placed)
+		}
+	}
+}
+
+// A sealed process does not take a Keeper that it cannot ask for an empty one.
+func TestSealedInspectionOfAbsentKeepers(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 3, 2)
+	w.first.Lock()
+	w.keepers[1].fault(faults{silent: true})
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	got, err := w.first.Inspect(ctx, withSet(w.now(), func(s *seal.ShareSet) { s.Keepers[2] = "" }), w.all()[1:])
+	want := []seal.Health{seal.Unreachable, seal.Unreachable, seal.Foreign}
+	if !slices.EqualFunc(got, want, func(r seal.KeeperReport, h seal.Health) bool { return r.Health == h }) {
+		t.Errorf("%+v, %v", got, err)
+	}
+}
+
+// A recorded proof is useless, because no challenge repeats.
+func TestEachPlacementHasANewChallenge(t *testing.T) {
+	t.Parallel()
+	w, nonces := newWorld(t, 1, 1), map[[32]byte]bool{}
+	k := liar{w.keepers[0], func(_ context.Context, _ seal.Slot, nonce [32]byte) ([32]byte, error) {
+		nonces[nonce] = true
+		return nonce, nil
+	}}
+	for range 2 {
+		_, err := w.first.Refill(t.Context(), w.now(), []seal.Keeper{k})
+		noError(t, err)
+	}
+	if len(nonces) != 4 {
+		t.Errorf("%d nonces in 4 challenges", len(nonces))
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spike-ha/spike-ha/seal"
 )
@@ -97,6 +98,77 @@ func TestImpossibleShareSets(t *testing.T) {
 		change(&set)
 		if err := set.Validate(); errors.Is(err, seal.ErrShareSet) == (name == "") {
 			t.Errorf("%q: %v", name, err)
+		}
+	}
+}
+
+// The error tells the caller whether to initialise, to unseal again, or to distrust the state.
+func TestOperationsNameTheFaultOfAState(t *testing.T) {
+	t.Parallel()
+	ctx, w := t.Context(), newWorld(t, 2, 2)
+	s, restored, damaged := w.first, w.now(), w.now()
+	restored.Cluster.Incarnation++
+	damaged.Keyring = damaged.Keyring[:99]
+	operations := map[string]func(seal.State) error{
+		"Epochs":     func(st seal.State) error { _, err := s.Epochs(st); return err },
+		"Reinstate":  func(st seal.State) error { _, _, err := s.Reinstate(st); return err },
+		"Reinstated": func(st seal.State) error { _, _, err := s.Reinstated(st); return err },
+		"Recovery":   func(st seal.State) error { _, err := s.Recovery(st); return err },
+		"Inspect":    func(st seal.State) error { _, err := s.Inspect(ctx, st, w.all()); return err },
+		"Refill":     func(st seal.State) error { _, err := s.Refill(ctx, st, w.all()); return err },
+		"Add":        func(st seal.State) error { _, err := seal.NewCollector().Add(st, 1, nil); return err },
+		"Rotate":     func(st seal.State) error { return s.Rotate(ctx, &ledger{state: st}, seal.Rotatable) },
+		"Prune":      func(st seal.State) error { _, err := s.Prune(ctx, &ledger{state: st}, time.Time{}); return err },
+		"Rekey":      func(st seal.State) error { return s.Rekey(ctx, &ledger{state: st}, rekeying(1, w.keepers, 2, 2)) },
+		"Follow":     s.Follow,
+	}
+	const onKeyring = "Reinstate Reinstated Rotate Prune Rekey "
+	for i, c := range []struct {
+		st    seal.State
+		want  error
+		names string
+	}{
+		{seal.State{}, seal.ErrNotInitialised, onKeyring},
+		{seal.State{}, nil, "Follow"},
+		{restored, seal.ErrStaleState, onKeyring + "Epochs Recovery Refill"},
+		{restored, nil, "Inspect"},
+		{damaged, seal.ErrKeyring, onKeyring + "Epochs Follow"},
+		{withSet(w.now(), func(s *seal.ShareSet) { s.ID[0]++ }), seal.ErrStaleState, onKeyring + "Epochs"},
+		{withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRoot, "Recovery Inspect Refill"},
+		{withSet(w.now(), func(s *seal.ShareSet) { s.Threshold = 0 }), seal.ErrShareSet, "Add Rotate Rekey"},
+	} {
+		for name := range strings.FieldsSeq(c.names) {
+			if err := operations[name](c.st); !errors.Is(err, c.want) || s.Users() != 0 {
+				t.Errorf("%s, state %d: %v, want %v; %d users of the keys", name, i, err, c.want, s.Users())
+			}
+		}
+	}
+}
+
+func TestNothingBeginsWithoutTheState(t *testing.T) {
+	t.Parallel()
+	ctx, s, ks := t.Context(), seal.New(seal.Config{Logger: quiet}), newKeepers(1)
+	errs := map[string]error{}
+	errs["Initialise"] = s.Initialise(ctx, &unreadable{newLedger(), 0}, rekeying(1, ks, 1, 1).Split)
+	_, errs["Cancel"] = seal.Cancel(ctx, &unreadable{newLedger(), 0})
+	_, errs["UnsealCurrent"] = s.UnsealCurrent(ctx, (&unreadable{newLedger(), 0}).State, ks.all())
+	for name, err := range errs {
+		if !errors.Is(err, errUnreadable) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	// These two have nothing to do.
+	noError(t, s.Archive(ctx, &unreadable{newLedger(), 0}, seal.Data, nil, 0))
+	noError(t, s.Follow(seal.State{}))
+}
+
+func TestFaultsOfKeepersAreGrouped(t *testing.T) {
+	t.Parallel()
+	reports := []seal.KeeperReport{{Name: "a", Health: seal.Good}, {Name: "b", Health: seal.Empty},
+		{Name: "c", Health: seal.Wrong, Detail: "why"}, {Name: "d", Health: seal.Empty}}
+	for i, want := range []string{"no Keeper is at fault", "b is empty", "b is empty; c is wrong: why", "b, d are empty; c is wrong: why"} {
+		if got := seal.Describe(reports[:i+1]); got != want {
+			t.Errorf("%q, want %q", got, want)
 		}
 	}
 }

@@ -366,3 +366,57 @@ func TestRekeyMovesTheIncarnation(t *testing.T) {
 	}
 	unseals(t, w, opens)
 }
+
+// After the commit, the Keepers learn of it even if the caller has left. A Lock still wins.
+func TestInterruptedAfterTheCommit(t *testing.T) {
+	t.Parallel()
+	l, ks, s := newLedger(), newKeepers(1), seal.New(seal.Config{Logger: quiet})
+	l.state.Generation = 2
+	r := rekeying(1, ks, 1, 1)
+	for i, c := range []struct {
+		do   func(context.Context) error
+		want error
+	}{
+		{func(ctx context.Context) error { return s.Initialise(ctx, cancelled{l}, r.Split) }, seal.ErrSealed},
+		{func(ctx context.Context) error { return s.Rekey(ctx, cancelled{l}, r) }, nil},
+	} {
+		ctx, cancel := context.WithCancel(t.Context())
+		l.afterCommit = func() error { cancel(); s.Lock(); return nil }
+		err := c.do(ctx)
+		if _, unsealed := s.ShareSetInUse(); !errors.Is(err, c.want) || unsealed || len(ks[0].settled) != i+1 {
+			t.Errorf("%d: %v, unsealed %t, settled %d times", i, err, unsealed, len(ks[0].settled))
+		}
+		_, err = s.Unseal(t.Context(), l.now(), ks.all())
+		noError(t, err)
+	}
+	defer s.Lock()
+	if err := s.Rekey(t.Context(), l, rekeying(1, newKeepers(2)[1:], 1, 1)); !errors.Is(err, seal.ErrShareSet) {
+		t.Error("the same id with another Keeper:", err)
+	}
+}
+
+// A rekey says that nothing changed only if its set can no longer be committed.
+func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1, 1)
+	w.afterBegin = func() error { return errCrash }
+	for i, c := range []struct {
+		abandon error
+		reads   int
+		want    error
+	}{
+		{nil, 1, seal.ErrGivenUp},
+		{seal.ErrSuperseded, 2, seal.ErrGivenUp},
+		{seal.ErrSuperseded, 1, errCrash},
+		{errUnreadable, 2, errCrash},
+	} {
+		w.beforeAbandon = func() error { return c.abandon }
+		err := w.first.Rekey(t.Context(), &unreadable{w.ledger, c.reads}, rekeying(1, w.keepers, 1, 1))
+		if !errors.Is(err, c.want) {
+			t.Errorf("%d: %v, want %v", i, err, c.want)
+		}
+	}
+	if set, err := seal.Cancel(t.Context(), w.ledger); !errors.Is(err, errUnreadable) || set != w.now().Pending.ID {
+		t.Errorf("cancelled %x, %v", set, err)
+	}
+}

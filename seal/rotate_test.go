@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/seal"
@@ -284,4 +285,49 @@ func TestPrune(t *testing.T) {
 	}
 	want(0)
 	w.peer(t) // must succeed
+}
+
+// Keys keep their order, in whatever order they are archived.
+func TestKeysAreListedNewestFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const p = seal.AuditPath
+		ctx, w := t.Context(), newWorld(t, 1, 1)
+		var ids [][]byte
+		var hashes []string
+		for i := range 5 {
+			if i > 0 {
+				time.Sleep(time.Second)
+				noError(t, rotate(w.first, w.ledger))
+			}
+			id, err := w.first.Epoch(p)
+			noError(t, err)
+			hash, err := w.first.HashPath("n")
+			noError(t, err)
+			ids, hashes = slices.Insert(ids, 0, id), append(hashes, hash)
+		}
+		slices.Sort(hashes)
+		if got, err := w.first.HashPaths("n"); !slices.Equal(got, hashes) {
+			t.Errorf("hashes %v, %v; want %v", got, err, hashes)
+		}
+		listed := func(st seal.State, want ...[]byte) {
+			t.Helper()
+			got, err := w.first.Epochs(st)
+			got = slices.DeleteFunc(got, func(e seal.EpochInfo) bool { return e.Purpose != p })
+			if !slices.EqualFunc(got, want, func(e seal.EpochInfo, id []byte) bool { return bytes.Equal(e.ID, id) }) {
+				t.Errorf("%v, %v; want %v", got, err, want)
+			}
+		}
+		noError(t, w.first.Archive(ctx, w.ledger, p, [][]byte{ids[3], ids[1]}, 0))
+		st := w.now()
+		listed(st, ids[0], ids[2], ids[4], ids[1], ids[3])
+		var err error
+		st.Keyring, _, err = w.first.Reinstate(st)
+		noError(t, err)
+		listed(st, ids...)
+		for after, want := range []int{0, 2} {
+			if n, err := w.first.Prune(ctx, w.ledger, time.Now().Add(time.Duration(after))); n != want || err != nil {
+				t.Errorf("%d ns after archiving: %d pruned, %v", after, n, err)
+			}
+		}
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -494,5 +495,37 @@ func BenchmarkUnseal(b *testing.B) {
 				s.Lock()
 			}
 		})
+	}
+}
+
+func TestNamesAtTheirLimits(t *testing.T) {
+	t.Parallel()
+	s := newWorld(t, 1, 1).first
+	for over, want := range []error{nil, seal.ErrTooLarge} {
+		name, path := strings.Repeat("n", 4096+over), strings.Repeat("n", 8192+over)
+		errs := map[string]error{}
+		_, errs["kind"] = s.Encrypt(seal.Data, seal.AAD{Kind: name}, nil)
+		_, errs["token"] = s.Encrypt(seal.Data, seal.AAD{Token: []byte(name)}, nil)
+		_, _, errs["Token"] = s.Token(name[:4096], name)
+		_, errs["HashPath"] = s.HashPath(path)
+		_, errs["HashPaths"] = s.HashPaths(path)
+		for what, err := range errs {
+			if !errors.Is(err, want) {
+				t.Errorf("%s, %d over the limit: %v", what, over, err)
+			}
+		}
+		_, err := s.Fingerprint([]byte(path)) // a request may be longer than a name
+		noError(t, err)
+	}
+	if hashed, err := s.HashPath(""); hashed == "" {
+		t.Error("a refusal was cached:", err)
+	}
+	if _, err := s.Fingerprint(slices.Repeat([][]byte{make([]byte, 64<<10)}, 1025)...); !errors.Is(err, seal.ErrTooLarge) {
+		t.Error("more than 64 MiB:", err)
+	}
+	for _, id := range [][]byte{nil, make([]byte, 7)} {
+		if _, err := s.TokenUnder(id, "k", "n"); !errors.Is(err, seal.ErrPurpose) {
+			t.Errorf("key id %x: %v", id, err)
+		}
 	}
 }

@@ -1,9 +1,11 @@
 package seal_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/seal"
@@ -92,4 +94,98 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 			t.Errorf("%s: %v copies were wiped, want %v", name, wiped, c.wiped)
 		}
 	}
+}
+
+// Between unsealing and Lock, a process wipes each copy of a key that it derives.
+func TestDerivedKeysAreWiped(t *testing.T) {
+	w := newWorld(t, 2, 2)
+	st, stream := w.now(), sealStream(t, w.first, nil)
+	record, err := w.first.Encrypt(seal.Data, aSecret, nil)
+	noError(t, err)
+	shares, err := w.first.Recovery(st)
+	noError(t, err)
+	keys := map[string][]byte{}
+	seal.Needles(t, st, map[int][]byte{1: shares[0].Bytes[:], 2: shares[1].Bytes[:]}, [][16]byte{seal.Process(record)}, [][]byte{stream},
+		func(name string, key []byte) { keys[name] = bytes.Clone(key) })
+	for name, want := range map[string]int64{
+		"share 1": 5, "coefficient 1": 2, "proof key 1": 3, "keyring key": 1, "key of stream 0": 1,
+		"path epoch 0 MAC key": 2, "data epoch 0 record key of process 0": 1,
+	} {
+		s, c := seal.New(seal.Config{Logger: quiet}), w.collected(t)
+		watch := locked.NewWatch(keys[name])
+		noError(t, s.UnsealWith(st, c))
+		noError(t, second(s.Decrypt(seal.Data, aSecret, record)))
+		noError(t, second(openStream(s, stream)))
+		inspect(t, s, w, seal.Good)
+		s.Lock()
+		if got := watch.Wiped(); got != want {
+			t.Errorf("%s: %d copies were wiped, want %d", name, got, want)
+		}
+		watch.Stop()
+	}
+}
+
+func TestFailedUnsealingWipesTheRootKey(t *testing.T) {
+	w := newWorld(t, 3, 2)
+	s, c, damaged := seal.New(seal.Config{Logger: quiet}), w.collected(t), w.now()
+	damaged.Keyring = nil
+	forged := withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[2][0]++ })
+	locking := func(context.Context) (seal.State, error) { s.Lock(); return w.now(), nil }
+	root, _ := w.first.RootAndPathKey()
+	watch := locked.NewWatch(root)
+	defer watch.Stop()
+	for want, unseal := range map[error]func() error{
+		seal.ErrKeyring: func() error { return s.UnsealWith(damaged, c) },
+		seal.ErrRoot:    func() error { return s.UnsealWith(forged, c) },
+		seal.ErrSealed:  func() error { _, err := s.UnsealCurrent(t.Context(), locking, w.all()); return err },
+	} {
+		if err, wiped := unseal(), watch.Wiped(); !errors.Is(err, want) || wiped != 2 {
+			t.Errorf("%v, want %v; %d of 2 copies were wiped", err, want, wiped)
+		}
+	}
+}
+
+// A single share equals its root key. So a failed proposal has two copies to wipe.
+func TestFailedProposalsAreWiped(t *testing.T) {
+	w, l := newWorld(t, 1, 1), newLedger()
+	l.beforeCommit = func() error { return errCrash }
+	w.beforeCommit = l.beforeCommit
+	for name, propose := range map[string]func(seal.Split) error{
+		"initialise": func(s seal.Split) error { return w.first.Initialise(t.Context(), l, s) },
+		"rekey":      func(s seal.Split) error { return w.first.Rekey(t.Context(), w.ledger, seal.Rekeying{Split: s}) },
+	} {
+		for step, f := range map[string]faults{"proof": {fetchErr: errCrash}, "commit": {}} {
+			var watch *locked.Watch
+			k := newKeepers(1)[0]
+			k.fault(f)
+			err := propose(seal.Split{Shares: 1, Threshold: 1, Keepers: []seal.Keeper{overtaking{k, func() {
+				for _, share := range k.shares {
+					watch = locked.NewWatch(share)
+				}
+			}}}})
+			if wiped := watch.Wiped(); err == nil || wiped != 2 {
+				t.Errorf("%s fails at the %s: %v; %d copies were wiped", name, step, err, wiped)
+			}
+			watch.Stop()
+		}
+	}
+}
+
+func TestPreviousKeysExpireWithoutALock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, 1, 1)
+		opens := secretOf(t, w.first)
+		w.retire(t)
+		noError(t, w.first.Follow(w.now()))
+		root, _ := w.first.RootAndPathKey()
+		watch := locked.NewWatch(root)
+		defer watch.Stop()
+		time.Sleep(30 * time.Second)
+		noError(t, opens(w.first))
+		time.Sleep(time.Hour)
+		synctest.Wait()
+		if err, wiped := opens(w.first), watch.Wiped(); !errors.Is(err, seal.ErrOpen) || wiped != 2 {
+			t.Errorf("%v; %d of 2 previous keyrings were wiped", err, wiped)
+		}
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -298,6 +299,28 @@ func TestReplayStopsAtWhatItCannotRead(t *testing.T) {
 		_, entries, err := a.Replay(ctx, plan, box(1), &s, nil)
 		if err == nil || entries != 0 || s.state != "state" {
 			t.Errorf("%s: %v, after %d entries to %q", name, err, entries, s.state)
+		}
+	}
+}
+
+func TestReplayReportsItsProgress(t *testing.T) {
+	t.Parallel()
+	a := snapshot.New(newMemory(), "", t.TempDir())
+	list := []snapshot.Item{putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 12),
+		putSegment(t, a, 1, 14, 15)}
+	plan := snapshot.Plan{Snapshot: list[0], Segments: list[1:], Last: 15}
+	var done []snapshot.Item
+	progress := func(i snapshot.Item) { done = append(done, i) }
+	h, entries, err := a.Replay(ctx, plan, box(1), new(sum), progress)
+	if h.Last != 10 || entries != 2 || !slices.Equal(done, list[:2]) {
+		t.Errorf("%d entries after %d, from %v", entries, h.Last, done)
+	}
+	for want, err := range map[string]error{
+		"from index 13 to 13 are missing, and index 15 was asked for; restore to 12": err,
+		"ends at index 12, and index 13":                                             errOf(snapshot.MakePlan(list[:2], 1, 13)),
+	} {
+		if !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%v, want %q", err, want)
 		}
 	}
 }

@@ -166,3 +166,43 @@ func TestPositiveIntervalOverridesTheDefault(t *testing.T) {
 		}
 	}
 }
+
+func TestNumbersOfANameAtTheirLimits(t *testing.T) {
+	t.Parallel()
+	name := func(incarnation int, kind string, first, last uint64, attempt int) string {
+		const form = "v1/%x/%020d/%s/%020d-%020d-%02x%030d"
+		return fmt.Sprintf(form, cluster, incarnation, kind, first, last, attempt, 0)
+	}
+	for _, kind := range []string{"log", "audit/a"} {
+		largest := name(1, kind, 1, 1<<64-1, 0)
+		for name, want := range map[string]bool{
+			name(1, kind, 1, 1, 15): true, name(1, kind, 1, 1, 16): false, name(0, kind, 1, 1, 0): false,
+			name(1, kind, 0, 1, 0): false, name(1, kind, 2, 1, 0): false,
+			largest: true, strings.Replace(largest, "615-", "616-", 1): false,
+			fmt.Sprintf("v1/%x/%020d/claim", cluster, 0): false,
+		} {
+			if _, ok := snapshot.ParseName(name); ok != want {
+				t.Errorf("%s: %t", name, ok)
+			}
+		}
+	}
+}
+
+func TestMalformedEntriesAreFormatErrors(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	a := snapshot.New(m, "", "")
+	item := putSegment(t, a, 1, 11, 12)
+	header, _ := split(m.objects[item.Name])
+	context := sha256.Sum256(header)
+	for name, body := range map[string][]byte{
+		"cut": {2, 8}, "no message": {1, 0}, "too large": binary.AppendUvarint(nil, 128<<20+1),
+	} {
+		m.objects[item.Name] = append(header, box(1).aead().Seal(nil, nil, body, context[:])...)
+		err := readAll(ctx, a, item)
+		isLarge := errors.As(err, new(*protodelim.SizeTooLargeError))
+		if !errors.Is(err, snapshot.ErrFormat) || isLarge != (name == "too large") {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}

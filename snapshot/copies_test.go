@@ -176,3 +176,90 @@ func TestRepairInVain(t *testing.T) {
 		}
 	}
 }
+
+// unreadable is a store whose Open fails with err, if that is set.
+type unreadable struct {
+	*memory
+	err        error
+	distrusted string
+}
+
+func (u *unreadable) Open(_ context.Context, name string) (io.ReadCloser, snapshot.Object, error) {
+	if u.err != nil {
+		return nil, snapshot.Object{}, u.err
+	}
+	return u.memory.Open(ctx, name)
+}
+
+func (u *unreadable) Distrust(name string, _ error) { u.distrusted = name }
+
+// The caller gets the error that says most. Only a good copy makes an altered one distrusted.
+func TestErrorsOfTwoCopies(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	item := putSegment(t, snapshot.New(m, "p", ""), 1, 1, 1)
+	missing, damaged := snapshot.ErrNotFound, snapshot.ErrDamaged
+	for _, c := range []struct {
+		first, second, want error
+		distrusts           bool
+	}{
+		{missing, damaged, damaged, false}, {damaged, missing, damaged, false},
+		{damaged, errStore, errStore, false}, {errStore, damaged, errStore, false},
+		{errStore, nil, nil, false}, {snapshot.ErrForeign, nil, nil, true},
+	} {
+		first, second := &unreadable{memory: m, err: c.first}, &unreadable{memory: m, err: c.second}
+		_, err := snapshot.New(mirrored{m, []snapshot.Copy{first, second}}, "p", "").Head(ctx, item)
+		if !errors.Is(err, c.want) || (first.distrusted == "p/"+item.Name) != c.distrusts {
+			t.Errorf("%v, then %v: %v, distrusted %q", c.first, c.second, err, first.distrusted)
+		}
+	}
+}
+
+func TestEntriesComeOnceWhenACopyBreaksOff(t *testing.T) {
+	t.Parallel()
+	cut, whole := &faulty{memory: newMemory()}, &faulty{memory: newMemory()}
+	a := snapshot.New(mirrored{whole, []snapshot.Copy{cut, whole}}, "", "")
+	item := must[snapshot.Item](t)(a.PutSegment(ctx, head(1, 1, 3), open{}, entriesOf(1, 3), nil))
+	cut.objects[item.Name] = whole.objects[item.Name][:item.Size-1]
+	var s sum
+	_, err := a.ReadSegment(ctx, item, open{}, s.Apply)
+	if err != nil || s.state != wantState("", 1, 3) {
+		t.Errorf("%q, %v", s.state, err)
+	}
+}
+
+// Repair reports what it had no budget, time or room for. It never copies a claim.
+func TestRepairReportsWhatIsLeft(t *testing.T) {
+	t.Parallel()
+	full, spool := &faulty{memory: newMemory()}, t.TempDir()
+	one := snapshot.New(full, "", spool)
+	if err := one.Claim(ctx, claimed(1, 1)); err != nil {
+		t.Fatal(err)
+	}
+	list := must[[]snapshot.Item](t)(one.List(ctx, cluster))
+	list = append(list, putSegment(t, one, 1, 1, 1), putSegment(t, one, 1, 2, 2))
+	size := list[1].Size
+	ended, cancel := context.WithCancel(ctx)
+	cancel()
+	for name, c := range map[string]struct {
+		ctx    context.Context
+		spool  string
+		budget int64
+		left   int
+	}{
+		"budget for one": {ctx, spool, size, 1},
+		"cancelled":      {ended, spool, 2 * size, 2},
+		"no spool":       {ctx, spool + "/none", 2 * size, 2},
+	} {
+		empty := &faulty{memory: newMemory()}
+		a := snapshot.New(mirrored{full, []snapshot.Copy{full, empty}}, "", c.spool)
+		lags, err := a.Repair(c.ctx, list, box(1), c.budget)
+		if !errors.Is(err, c.ctx.Err()) || len(empty.objects) != 2-c.left ||
+			len(lags) != 1 || lags[0].Objects != c.left || lags[0].Bytes != int64(c.left)*size {
+			t.Errorf("%s: %+v, %v", name, lags, err)
+		}
+		if lags, err := a.Repair(ctx, nil, box(1), 1); lags != nil || err != nil {
+			t.Errorf("nothing is wanted: %+v, %v", lags, err)
+		}
+	}
+}

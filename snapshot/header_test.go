@@ -113,3 +113,26 @@ func TestIndexAtNeedsTheStore(t *testing.T) {
 		t.Errorf("index %d, %v", index, err)
 	}
 }
+
+func TestEachPartOfANameMustFitTheHeader(t *testing.T) {
+	t.Parallel()
+	a := snapshot.New(newMemory(), "", t.TempDir())
+	state, segment := putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 20)
+	records := must[snapshot.Item](t)(putAudit(a, box(1), 1, "nexus-1", 1, 1))
+	for name, c := range map[string]struct {
+		item   snapshot.Item
+		change func(*snapshot.Item)
+	}{
+		"term":         {state, func(i *snapshot.Item) { i.Term++ }},
+		"kind":         {state, func(i *snapshot.Item) { i.Kind = snapshot.Keyring }},
+		"cluster":      {state, func(i *snapshot.Item) { i.Cluster[15]++ }},
+		"first index":  {segment, func(i *snapshot.Item) { i.First++ }},
+		"last index":   {segment, func(i *snapshot.Item) { i.Last++ }},
+		"first record": {records, func(i *snapshot.Item) { i.First++ }},
+	} {
+		c.change(&c.item)
+		if _, err := a.Head(ctx, c.item); !errors.Is(err, snapshot.ErrForeign) {
+			t.Errorf("another %s: %v", name, err)
+		}
+	}
+}

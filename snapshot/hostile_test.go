@@ -2,6 +2,7 @@ package snapshot_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -218,5 +219,53 @@ func TestWhatCountsAsStored(t *testing.T) {
 	list, findings := ours(t, a, 5)
 	if len(list) != 1 || list[0].Name != second.Name || len(findings.Altered) != 1 {
 		t.Errorf("%v, %v", list, findings)
+	}
+}
+
+func TestSnapshotsAreEqualByHashOrContent(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		hashes [2]byte // 0 means unknown
+		second string
+		want   error
+	}{
+		{[2]byte{1, 1}, "b", snapshot.ErrExists}, {[2]byte{1, 2}, "a", snapshot.ErrExists},
+		{[2]byte{1, 2}, "b", nil}, {[2]byte{0, 0}, "b", nil},
+	} {
+		a, h := snapshot.New(newMemory(), "", t.TempDir()), head(1, 0, 5)
+		var err error
+		for i, state := range []string{"a", c.second} {
+			h.All[0] = c.hashes[i]
+			write := func(w io.Writer) error { return errOf(io.WriteString(w, state)) }
+			_, _, err = a.PutSnapshot(ctx, h, box(1), write, nil)
+		}
+		if !errors.Is(err, c.want) {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}
+
+// Credentials that may only write cannot compare, so a taken name counts as stored.
+func TestTakenNameThatCannotBeRead(t *testing.T) {
+	t.Parallel()
+	for read, want := range map[error]error{
+		snapshot.ErrForbidden: snapshot.ErrExists, snapshot.ErrNotFound: snapshot.ErrNotFound,
+		snapshot.ErrDamaged: nil, snapshot.ErrForeign: nil,
+	} {
+		a := snapshot.New(&unreadable{memory: newMemory(), err: read}, "", "")
+		putSegment(t, a, 1, 1, 1)
+		if _, err := a.PutSegment(ctx, head(1, 1, 1), box(1), nil, nil); !errors.Is(err, want) {
+			t.Errorf("%v: %v, want %v", read, err, want)
+		}
+	}
+}
+
+func TestOneFindingIsReported(t *testing.T) {
+	t.Parallel()
+	one := []snapshot.Item{{Object: snapshot.Object{Name: "x"}}}
+	for _, f := range []snapshot.Findings{{Forged: one}, {Ahead: one}, {Altered: one}} {
+		if text := f.String(); !f.Any() || !strings.HasPrefix(text, "1 ") {
+			t.Error(f.Any(), text)
+		}
 	}
 }

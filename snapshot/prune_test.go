@@ -321,3 +321,26 @@ func TestPrune(t *testing.T) {
 		t.Errorf("again: %+v, %v", done, err)
 	}
 }
+
+func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
+	t.Parallel()
+	var at time.Time
+	drop := []snapshot.Item{item(snapshot.Keyring, 1, 0, 9, at), item(snapshot.Snapshot, 1, 0, 9, at),
+		item(snapshot.Segment, 1, 1, 2, at), item(snapshot.Segment, 1, 3, 4, at)}
+	done, err := snapshot.New(&stubborn{memory: newMemory(), retains: "9-"}, "", "").Prune(ctx, drop)
+	if err != nil || done.Bytes != 20 || !slices.Equal(done.Retained, drop[:2]) {
+		t.Errorf("%+v, %v", done, err)
+	}
+}
+
+func TestPreviousIncarnationGoesAfterADrill(t *testing.T) {
+	t.Parallel()
+	var at time.Time
+	list := []snapshot.Item{item(snapshot.Snapshot, 1, 0, 1, at), item(snapshot.Segment, 1, 2, 9, at),
+		item(snapshot.Keyring, 1, 0, 1, at), item(snapshot.Keyring, 2, 0, 9, at),
+		item(snapshot.Snapshot, 2, 0, 9, at)}
+	_, drop := snapshot.Retain(list, snapshot.Retention{}, has(list[4:]))
+	if !slices.Equal(drop, list[:3]) {
+		t.Errorf("%+v", drop)
+	}
+}

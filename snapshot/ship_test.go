@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -466,4 +468,135 @@ func (s *noSnapshots) Create(ctx context.Context, name string, size int64, body 
 		}
 	}
 	return s.memory.Create(ctx, name, size, body)
+}
+
+// advance moves the clock of a synctest bubble, and lets its goroutines finish their work.
+func advance(d time.Duration) {
+	<-time.After(d)
+	synctest.Wait()
+}
+
+func TestWakeShipsAtOnceUnlessTheStoreFails(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		store, l := &unreliable{memory: newMemory()}, &log{last: 1}
+		a := snapshot.New(store, "", t.TempDir())
+		s := shipper(a, l, nil)
+		go s.Run(t.Context())
+		synctest.Wait()
+		for step, every := range []int{0, down, 0} {
+			store.fails(every)
+			l.grow(1)
+			s.Wake()
+			synctest.Wait()
+			if st := s.Status(); st.Shipped != 2 || !st.Since.Equal(time.Now()) {
+				t.Errorf("step %d: %+v", step, st)
+			}
+		}
+		// The log has no keyring, so the first object is the segment.
+		list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+		if h, err := a.Head(ctx, list[0]); err != nil || h.First != 2 || h.Term != 3 {
+			t.Errorf("%+v, %v", h, err)
+		}
+	})
+}
+
+func TestShipperIsBehindUntilItKnowsTheArchive(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var logged strings.Builder
+		s := shipper(snapshot.New(unlisted{newMemory()}, "", ""), new(log),
+			func(c *snapshot.ShipperConfig) { c.Logger = slog.New(slog.NewTextHandler(&logged, nil)) })
+		before := s.Status().Behind
+		go s.Run(t.Context())
+		advance(time.Minute)
+		if st := s.Status(); before != 0 || st.Behind != time.Minute {
+			t.Errorf("%s before Run, then %+v", before, st)
+		}
+		if text := logged.String(); strings.Count(text, "\n") != 1 {
+			t.Errorf("want one warning for the outage: %q", text)
+		}
+	})
+}
+
+// A successor continues from the archive. A segment that is listed late raises no alarm.
+func TestLaggingListIsNotACut(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		a, l := snapshot.New(newMemory(), "", t.TempDir()), &log{last: 5}
+		first := putSnapshot(t, a, 1, 3, "state")
+		s := shipper(a, l, func(c *snapshot.ShipperConfig) {
+			c.Known = l.committed
+			c.Now = func() time.Time { return time.Time{} } // the time of each object in memory
+		})
+		go s.Run(t.Context())
+		advance(4 * time.Second)
+		putSegment(t, a, 1, 4, 5)
+		advance(time.Second)
+		if st := s.Status(); st.Cut != 0 || st.Shipped != 5 || st.Snapshot.Name != first.Name {
+			t.Errorf("%+v", st)
+		}
+	})
+}
+
+// gated is a log whose snapshots wait for the test to send their result.
+type gated struct {
+	*log
+	begun  atomic.Int32
+	result chan error
+}
+
+func (g *gated) State() (snapshot.Header, func(io.Writer) error) {
+	g.begun.Add(1)
+	h, _ := g.log.State()
+	return h, func(io.Writer) error { return <-g.result }
+}
+
+// Snapshots begin on time and one by one. The pause doubles with each failure, until one succeeds.
+func TestScheduleOfSnapshots(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := &gated{log: &log{last: 1}, result: make(chan error)}
+		defer close(g.result)
+		s := shipper(snapshot.New(newMemory(), "", t.TempDir()), g.log, func(c *snapshot.ShipperConfig) {
+			c.Source, c.SnapshotEvery = g, 5*time.Second
+		})
+		run, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		go s.Run(run)
+		for i, step := range []struct {
+			result  error
+			seconds time.Duration
+		}{{nil, 5}, {errStore, 10}, {errStore, 20}, {nil, 5}, {errStore, 10}} {
+			g.result <- step.result
+			g.grow(1)
+			for n, wait := range []time.Duration{step.seconds - 1, 1, 2} {
+				advance(wait * time.Second)
+				if got, want := int(g.begun.Load()), i+1+min(n, 1); got != want {
+					t.Fatalf("step %d, wait %d: %d snapshots have begun, want %d", i, n, got, want)
+				}
+			}
+		}
+		cancel()
+		if synctest.Wait(); !s.Status().Active {
+			t.Error("Run has ended before its snapshot")
+		}
+		g.result <- context.Canceled
+		if synctest.Wait(); s.Status().Error != "" {
+			t.Error("a cancelled snapshot counts as a failure")
+		}
+	})
+}
+
+func TestSaveNeverMovesTheStatusBack(t *testing.T) {
+	t.Parallel()
+	l := &log{keyring: "k"}
+	s := shipper(snapshot.New(newMemory(), "", t.TempDir()), l, nil)
+	for _, l.last = range []uint64{5, 5, 4} {
+		item, err := s.Save(ctx)
+		st := s.Status()
+		if err != nil || item.Last != l.last || st.Shipped != 5 || st.Snapshot.Last != 5 {
+			t.Errorf("at index %d: %+v, %v", l.last, st, err)
+		}
+	}
 }

@@ -3,9 +3,11 @@ package snapshot_test
 import (
 	"archive/tar"
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"os"
 	"path/filepath"
 	"strings"
@@ -227,4 +229,36 @@ func FuzzTar(f *testing.F) {
 			t.Fatalf("%d bytes of %d", total, len(b))
 		}
 	})
+}
+
+func TestSingleFileListsAndCloses(t *testing.T) {
+	t.Parallel()
+	name := filepath.Join(t.TempDir(), "archive.tar")
+	b := made(t, tar.Header{Name: aSnapshot, Size: 512}, tar.Header{Name: aSegment})
+	if err := os.WriteFile(name, b, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	file := must[*snapshot.Tarball](t)(snapshot.OpenTar(name))
+	for _, c := range []struct{ prefix, after, want string }{
+		{"", "", aSegment}, {"", aSegment, aSnapshot}, {aSnapshot, "", aSnapshot}, {"v2", "", ""},
+	} {
+		next, stop := iter.Pull2(file.List(ctx, c.prefix, c.after))
+		if o, err, _ := next(); err != nil || o.Name != c.want {
+			t.Errorf("%+v: the first is %q, %v", c, o.Name, err)
+		}
+		stop()
+	}
+	ended, cancel := context.WithCancel(ctx)
+	cancel()
+	if _, err := snapshot.New(file, "", "").Clusters(ended); !errors.Is(err, context.Canceled) {
+		t.Error("cancelled:", err)
+	}
+	if first, second := file.Close(), file.Close(); first != nil || !errors.Is(second, os.ErrClosed) {
+		t.Error(first, second)
+	}
+	closed := must[*os.File](t)(os.Open(name))
+	closed.Close()
+	if _, err := snapshot.ReadTar(closed, int64(len(b)), name); !errors.Is(err, os.ErrClosed) {
+		t.Error("unreadable:", err)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/base64"
+	"errors"
 	"log/slog"
 	"strings"
 	"sync"
@@ -213,5 +214,68 @@ func TestSettings(t *testing.T) {
 	}
 	if list := w.audit.since(n); len(list) != 5 || list[0] != "settings.put intent allow" || list[3] != "settings.put outcome allow ok" {
 		t.Fatal(list)
+	}
+}
+
+// A peer that is behind catches up before it refuses a request.
+func TestStalePeerRefusesNothing(t *testing.T) {
+	t.Parallel()
+	for i, ask := range []func(b *behind, r store.Request) error{
+		func(b *behind, r store.Request) error { return errOf(b.GetMetadata(ctx, r, "a", 0)) },
+		func(b *behind, r store.Request) error { return errOf(b.GetPolicy(ctx, r, "p")) },
+		func(b *behind, r store.Request) error { return errOf(b.DeletePolicy(ctx, r, "p")) },
+		func(b *behind, r store.Request) error { return errOf(b.PutMetadata(ctx, r, "a", custom("k", "v"))) },
+		func(b *behind, r store.Request) error {
+			r.Write = store.WriteID{ID: [16]byte{1}, Index: b.w.Index(), Keyed: true}
+			return errOf(b.PutSecret(ctx, r, "b", values("1"), nil))
+		},
+	} {
+		for _, on := range []bool{false, true} {
+			w := newWorld(t)
+			w.indexReads(on)
+			b := w.behind()
+			b.log.hook(b.catchUp)
+			w.indexReads(true)
+			w.put("a", "1")
+			w.allow("p", "a", secret.Read)
+			if err := ask(b, atIndex(su, b.Token(0))); err != nil || b.log.rounds() != 1 {
+				t.Errorf("request %d after %d rounds: %v", i, b.log.rounds(), err)
+			}
+		}
+	}
+}
+
+func TestPositiveAnswersAtAnIndexNeedNoQuorum(t *testing.T) {
+	t.Parallel()
+	w := furnished(t)
+	w.indexReads(true)
+	w.log.noRead = errDisk
+	r := atIndex(su, w.Token(0))
+	wantCode(t, errors.Join(errOf(w.GetMetadata(ctx, r, "a", 0)), errOf(w.GetPolicy(ctx, r, "p")),
+		errOf(w.List(ctx, r, store.ListQuery{})), errOf(w.ListPolicies(ctx, r))), "")
+	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index(), Keyed: true}
+	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
+	w.Close() // a sealed peer asks no other either
+	wantCode(t, errOf(w.ListPolicies(ctx, su)), secret.CodeSealed)
+}
+
+func TestRecoveryEndsTokensAndWatches(t *testing.T) {
+	t.Parallel()
+	w := furnished(t)
+	w.indexReads(true)
+	s := w.other(func(c *store.Config) { c.Incarnation = func() uint64 { return 2 } })
+	if s.Token(0) != s.Token(s.Index()) {
+		t.Error("the token of index 0 is not that of the newest publication")
+	}
+	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, s.Token(0)), "a", 0)), "")
+	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, w.Token(0)), "a", 0)), secret.CodeForeignToken)
+	for code, r := range map[secret.Code]store.Request{secret.CodeForgotten: su, secret.CodeDenied: web} {
+		r.Seen = new(uint64)
+		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code || *r.Seen != s.Index() {
+			t.Errorf("at index %d: %v", *r.Seen, err)
+		}
+	}
+	if b, err := s.Watch(ctx, su, store.WatchQuery{}); err != nil || b.Incarnation != 2 {
+		t.Errorf("%+v, %v", b, err)
 	}
 }

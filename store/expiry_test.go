@@ -2,7 +2,9 @@ package store_test
 
 import (
 	"context"
+	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
@@ -41,4 +43,36 @@ func TestExpirySparesANewVersionWithTheSameNumber(t *testing.T) {
 	if _, err := w.GetSecret(ctx, su, "a", 0); err != nil {
 		t.Error(err)
 	}
+}
+
+// Each version is deleted at its own time. The records name the peer, the path and a new request.
+func TestExpiryIsPunctualAndOnRecord(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		for _, after := range []time.Duration{2 * time.Second, time.Second} {
+			wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: &after})), "")
+			w.put("a", "x")
+			w.put("a", "x")
+		}
+		sealed := w.other()
+		sealed.Close()
+		for _, s := range []*store.Store{w.Store, sealed} {
+			go s.RunExpiry(t.Context(), func() bool { return true })
+		}
+		path, _ := w.keys.HashPath("a")
+		previous := ""
+		for _, want := range []string{"deleted a [3 4]", "deleted a [1 2]"} {
+			n, from := w.audit.len(), w.Index()
+			<-time.After(time.Second)
+			synctest.Wait()
+			w.wantRecords(n, "secret.expire intent allow", "secret.expire outcome allow ok")
+			a := w.audit.last()
+			got := told(w.watch(su, store.WatchQuery{After: from}))
+			if !slices.Equal(got, []string{want}) || a.Path != path || a.Caller == "" || a.Request == previous {
+				t.Errorf("%q, %+v", got, a)
+			}
+			previous = a.Request
+		}
+	})
 }

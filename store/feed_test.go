@@ -647,3 +647,44 @@ func TestFeedIsBounded(t *testing.T) {
 		}
 	}
 }
+
+// An idle watch is recorded again after an hour. A record that could not be written does not count.
+func TestIdleWatchIsRecordedEachHour(t *testing.T) {
+	t.Parallel()
+	w, now := newWorld(t), time.Unix(1, 0)
+	s := w.other(func(c *store.Config) { c.Now = func() time.Time { return now } })
+	w.audit.fail = func(audit.Record) error { return errDisk }
+	wantCode(t, errOf(s.Watch(ctx, su, store.WatchQuery{Path: "a"})), secret.CodeUnavailable)
+	w.audit.fail = nil
+	for _, c := range []struct {
+		passes  time.Duration
+		path    string
+		records int
+	}{{0, "a", 1}, {0, "b", 2}, {time.Hour - 1, "a", 2}, {1, "a", 3}} {
+		now = now.Add(c.passes)
+		if _, err := s.Watch(ctx, su, store.WatchQuery{Path: c.path}); err != nil || w.audit.len() != c.records {
+			t.Errorf("%+v: %d records, %v", c, w.audit.len(), err)
+		}
+	}
+}
+
+// A watch needs both rights on the path itself, not only on the beginning of a pattern.
+func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
+	t.Parallel()
+	w, p := furnished(t), policyNamed("list")
+	p.Permissions, p.Path = secret.List, secret.Pattern{Kind: secret.Glob, Text: "*/db"}
+	wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
+	q := store.WatchQuery{After: w.Index()}
+	for _, path := range []string{"web/db", "web/key", "other/db"} {
+		w.put(path, "1")
+	}
+	for _, want := range []string{"put web/db [1]", "put web/db [1], put web/key [1]"} {
+		if got := strings.Join(told(w.watch(web, q)), ", "); got != want {
+			t.Errorf("%q, want %q", got, want)
+		}
+		w.allow("list", string(secret.SystemSecrets), secret.List)
+	}
+	if got := w.audit.records[w.audit.len()-3].Detail; got != fmt.Sprintf("2 events of indexes %d to %d", q.After+1, q.After+2) {
+		t.Error(got)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"pgregory.net/rapid"
 
@@ -239,4 +240,36 @@ func TestLongList(t *testing.T) {
 	}
 	_, err = late.Next(over, func([]string) { t.Error("it found a name") })
 	wantCode(t, err, secret.CodeOverloaded)
+}
+
+// A list and a batch have 1000 entries by default. Neither goes on after a seal.
+func TestLongAnswersComeInParts(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		q := store.WatchQuery{After: w.Index()}
+		var ops []store.Op
+		for i := range 1001 {
+			ops = append(ops, putOp(fmt.Sprint(i), ""))
+		}
+		for some := range slices.Chunk(ops, 50) {
+			wantCode(t, errOf(w.Transact(ctx, su, some)), "")
+		}
+		if p, err := list(w.Store, su, store.ListQuery{}); err != nil || len(p.keys) != 1000 || !p.more {
+			t.Error(len(p.keys), p.more, err)
+		}
+		if b := w.watch(su, q); len(b.Events) != 1000 || b.Index != w.Index()-1 {
+			t.Errorf("%d events up to index %d of %d", len(b.Events), b.Index, w.Index())
+		}
+		names, err := w.ListAll(ctx, su)
+		wantCode(t, err, "")
+		watched := make(chan error, 1)
+		wantCode(t, w.TakeTurn(ctx, web, func() {
+			go func() { watched <- errOf(w.Watch(ctx, su, q)) }()
+			synctest.Wait()
+			w.Close()
+		}), "")
+		wantCode(t, <-watched, secret.CodeSealed)
+		wantCode(t, errOf(whole(names, nil)), secret.CodeSealed)
+	})
 }

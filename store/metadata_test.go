@@ -3,6 +3,7 @@ package store_test
 import (
 	"context"
 	"maps"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -111,6 +112,56 @@ func TestExpiry(t *testing.T) {
 	for _, path := range []string{"later", "never"} {
 		if _, err := w.GetSecret(ctx, su, path, 0); err != nil {
 			t.Error(path, err)
+		}
+	}
+}
+
+func TestMetadataTellsTheHistoryOfASecret(t *testing.T) {
+	t.Parallel()
+	at := func(second int) time.Time { return time.Unix(int64(second), 0).UTC() }
+	w, now := newWorld(t), 1
+	s := w.other(func(c *store.Config) { c.Now = func() time.Time { return at(now) } })
+	step := func(_ store.Changed, err error) { t.Helper(); wantCode(t, err, ""); now++ }
+	step(s.PutMetadata(ctx, su, "a", store.MetadataChange{MaxVersions: ptr(uint32(3))}))
+	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 0 || m.Oldest != 0 {
+		t.Errorf("without a value: %+v, %v", m, err)
+	}
+	step(s.PutSecret(ctx, su, "a", values("1"), nil))
+	step(s.DestroyVersions(ctx, su, "a", []secret.Version{1}))
+	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 1 || m.Oldest != 1 {
+		t.Errorf("without a live version: %+v, %v", m, err)
+	}
+	step(s.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: ptr(time.Minute)}))
+	step(s.PutMetadata(ctx, su, "a", custom("k", "v")))
+	step(s.PutSecret(ctx, su, "a", values("2"), nil))
+	want := store.Metadata{Current: 2, Oldest: 1, Created: at(1), Updated: at(6), MaxVersions: 3,
+		DeleteAfter: time.Minute, Custom: map[string]string{"k": "v"}, Index: w.Index(),
+		Versions: []store.VersionInfo{
+			{Version: 1, Created: at(2), Deleted: at(3), Destroyed: true},
+			{Version: 2, Created: at(6), Expires: at(66)},
+		}}
+	if got, err := s.GetMetadata(ctx, su, "a", 0); err != nil || !reflect.DeepEqual(got, want) {
+		t.Errorf("%+v, %v", got, err)
+	}
+}
+
+// Version 3 is deleted. Only in the SPIKE protocol does that make version 2 the current one.
+func TestCurrentVersionOfADeletion(t *testing.T) {
+	t.Parallel()
+	type versions = []secret.Version
+	for _, c := range []struct {
+		spike       bool
+		named, want versions
+	}{
+		{false, nil, versions{3}}, {false, versions{0, 1}, versions{1, 3}},
+		{true, nil, versions{2}}, {true, versions{0, 1}, versions{1, 2}},
+	} {
+		w, r := furnished(t), su
+		r.Spike = c.spike
+		w.put("a", "3")
+		wantCode(t, errOf(w.DeleteVersions(ctx, su, "a", nil)), "")
+		if got, err := w.DeleteVersions(ctx, r, "a", c.named); err != nil || !slices.Equal(got.Versions, c.want) {
+			t.Errorf("%+v: %+v, %v", c, got, err)
 		}
 	}
 }

@@ -2,11 +2,14 @@ package store_test
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/store"
 )
 
 // Changes of different policies at one peer take turns. They name the same revision, so otherwise most
@@ -73,4 +76,17 @@ func TestPolicyPutBesideAnotherPeer(t *testing.T) {
 	meanwhile("delegate") // takes the right away
 	_, err := w.PutPolicy(ctx, web, reader("too-late"))
 	wantCode(t, err, secret.CodeDenied)
+}
+
+func TestPolicyKeepsItsCreationTime(t *testing.T) {
+	t.Parallel()
+	w, want := newWorld(t), policyNamed("p")
+	want.CreatedAt = time.Unix(1, 0).UTC()
+	s := w.other(func(c *store.Config) { c.Now = func() time.Time { return want.UpdatedAt } })
+	for _, want.UpdatedAt = range []time.Time{want.CreatedAt, want.CreatedAt.Add(time.Hour)} {
+		wantCode(t, errOf(s.PutPolicy(ctx, su, policyNamed("p"))), "")
+		if got, err := s.ListPolicies(ctx, su); err != nil || !slices.Equal(got, []secret.Policy{want}) {
+			t.Errorf("%+v, %v", got, err)
+		}
+	}
 }

@@ -105,3 +105,23 @@ func TestQuotaIsCountedLater(t *testing.T) {
 		t.Error("counted again: ", err)
 	}
 }
+
+// A secret without a value counts too, and so does one at the prefix itself.
+func TestQuotasAreListedInOrderWithTheirUse(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	for _, prefix := range []string{"c", "ab", "a", "b"} {
+		wantCode(t, errOf(w.PutQuota(ctx, su, store.Quota{Prefix: prefix, MaxSecrets: 2})), "")
+	}
+	for _, path := range []string{"a", "a/1", "ab/1", "cd"} {
+		wantCode(t, errOf(w.PutMetadata(ctx, su, path, custom("k", "v"))), "")
+	}
+	quotas, err := w.ListQuotas(ctx, su)
+	got := ""
+	for _, q := range quotas {
+		got += fmt.Sprintf("%s:%d/%d ", q.Prefix, q.UsedSecrets, q.MaxSecrets)
+	}
+	if err != nil || got != "a:2/2 ab:1/2 b:0/2 c:0/2 " {
+		t.Error(got, err)
+	}
+}

@@ -3,10 +3,13 @@ package store_test
 import (
 	"errors"
 	"slices"
+	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/spike-ha/spike-ha/audit"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/secret"
@@ -239,4 +242,85 @@ func TestOutdatedRequestsChangeNothing(t *testing.T) {
 	}
 	seal := store.Act{Op: "operator.seal", Roles: []secret.Role{secret.RoleSuperuser}}
 	wantCode(t, w.Operate(r, &seal, func() error { t.Error("the cluster was sealed"); return nil }), secret.CodeUnavailable)
+}
+
+func TestBudgetOfRefusalsRecoversWithTime(t *testing.T) {
+	t.Parallel()
+	take := store.NewBudget()
+	for _, c := range []struct{ second, want int64 }{{10, 256}, {11, 10}, {5, 0}, {1000, 256}} {
+		var n int64
+		for n <= c.want && take("a", time.Unix(c.second, 0)) {
+			n++
+		}
+		if n != c.want {
+			t.Errorf("%d refusals in second %d, want %d", n, c.second, c.want)
+		}
+	}
+}
+
+// The attempt that records a refusal gets its full text. Later attempts get the same facts.
+func TestRecordedRefusalKeepsItsFacts(t *testing.T) {
+	t.Parallel()
+	w, r := furnished(t), su
+	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index(), Keyed: true}
+	for _, text := range []string{"newest version is 2, not 7", "an earlier attempt"} {
+		_, err := w.Transact(ctx, r, []store.Op{expecting{putOp("a", "3")}.at(7)})
+		wantCode(t, err, secret.CodeConflict)
+		if e := err.(*secret.Error); !e.Settled || e.Current != 2 || e.Operation != 1 ||
+			!strings.Contains(e.Message, text) || w.Index() != r.Write.Index+1 {
+			t.Errorf("%#v at index %d", e, w.Index())
+		}
+	}
+}
+
+// These answers do not use up the write id, so the caller can still make the change with it.
+func TestAnswersThatSettleNothing(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	index := w.Index()
+	for i, c := range []struct {
+		r     store.Request
+		index uint64
+		code  secret.Code
+	}{{su, 0, secret.CodeIndexRequired}, {su, index + 1, secret.CodeInvalid}, {web, 0, secret.CodeDenied}} {
+		c.r.Write = store.WriteID{ID: [16]byte{1}, Index: c.index, Keyed: true}
+		if _, err := w.PurgeSecret(ctx, c.r, "a"); secret.CodeOf(err) != c.code || isSettled(err) || w.Index() != index {
+			t.Errorf("request %d: %v", i, err)
+		}
+	}
+	r := su
+	r.Write = store.WriteID{ID: [16]byte{1}, Index: index, Keyed: true}
+	w.log.fail = func() (bool, error) {
+		w.log.fail = nil
+		return false, secret.Errorf(secret.CodeOverloaded, "busy")
+	}
+	for _, code := range []secret.Code{secret.CodeOverloaded, ""} {
+		wantCode(t, errOf(w.PutSecret(ctx, r, "a", values("1"), nil)), code)
+	}
+}
+
+func TestRetryOfAMadeChangeIsUnknownWithoutItsRecords(t *testing.T) {
+	t.Parallel()
+	w, r := furnished(t), su
+	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
+	for _, phase := range []string{audit.PhaseIntent, audit.PhaseOutcome} {
+		w.audit.fail = func(a audit.Record) error { return map[string]error{phase: errDisk}[a.Phase] }
+		wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), secret.CodeUnknown)
+	}
+}
+
+func TestWriteIDNamesAPublishedIndex(t *testing.T) {
+	t.Parallel()
+	w, r := newWorld(t), su
+	now := w.Index()
+	w.log.fail = func() (bool, error) { return false, errDisk }
+	for sent, want := range map[uint64]uint64{0: now, 1: 1, now + 1: now} {
+		var got uint64
+		r.Write.Index = sent
+		w.log.before = func(c *fsmpb.Command) { got = c.WriteId.Index }
+		if _, err := w.PutSecret(ctx, r, "a", values("1"), nil); got != want {
+			t.Errorf("index %d became %d, want %d: %v", sent, got, want, err)
+		}
+	}
 }

@@ -33,3 +33,16 @@ func TestArchiveSettings(t *testing.T) {
 		t.Fatal(got, err)
 	}
 }
+
+func TestWireRecoveryChangesOnlyWhenNamed(t *testing.T) {
+	t.Parallel()
+	w, r := newWorld(t), su
+	r.Seen = new(uint64)
+	for i, c := range []store.SettingsChange{{WireRecovery: ptr(true)}, {IndexReads: ptr(true)}, {WireRecovery: ptr(false)}} {
+		made, err := w.PutSettings(ctx, su, c)
+		wantCode(t, err, "")
+		if got, err := w.GetSettings(ctx, r); err != nil || got != made || got.WireRecovery != (i < 2) || *r.Seen != got.Index {
+			t.Errorf("change %d: %+v at index %d, %v", i, got, *r.Seen, err)
+		}
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"testing"
+	"testing/iotest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/secret"
@@ -109,4 +110,23 @@ type afterwards struct {
 func (a afterwards) Read(p []byte) (int, error) {
 	a.happens()
 	return a.Reader.Read(p)
+}
+
+// A read passes on the end of its source. After a seal, it leaves no plaintext in the buffer.
+func TestEndedStreamLeavesNoPlaintext(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	for want, src := range map[error]io.Reader{io.EOF: bytes.NewReader(nil), errDisk: iotest.ErrReader(errDisk)} {
+		opened, err := w.DecryptStream(ctx, su, src)
+		if err != nil || !errors.Is(errOf(opened.Read(make([]byte, 1))), want) {
+			t.Errorf("the stream does not end with %v: %v", want, err)
+		}
+	}
+	opened, err := w.DecryptStream(ctx, su, afterwards{bytes.NewReader([]byte("key")), w.Close})
+	wantCode(t, err, "")
+	var buffer [3]byte
+	wantCode(t, errOf(opened.Read(buffer[:])), secret.CodeSealed)
+	if buffer != [3]byte{} {
+		t.Errorf("left in the buffer: %q", buffer)
+	}
 }

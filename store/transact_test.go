@@ -293,3 +293,21 @@ func TestErrorsOfASingleWriteNameNoOperation(t *testing.T) {
 		}
 	}
 }
+
+// A transaction beyond a limit can never succeed, so its refusal is settled without a proposal.
+func TestTransactionAtItsLimits(t *testing.T) {
+	t.Parallel()
+	w := furnished(t)
+	w.put("b", "1")
+	for over, code := range []secret.Code{"", secret.CodeTooLarge} {
+		for i, ops := range [][]store.Op{
+			{{Kind: store.OpDelete, Path: "a", Versions: make([]secret.Version, 999+over)},
+				{Kind: store.OpDelete, Path: "b"}, putOp("c", "1")},
+			{putOp("c", ""), putOp("d", strings.Repeat("x", 1<<20-2*len(`{"v":""}`)+over))},
+		} {
+			if _, err := w.Transact(ctx, su, ops); secret.CodeOf(err) != code || isSettled(err) != (over == 1) {
+				t.Errorf("transaction %d, %d beyond its limit: %v", i, over, err)
+			}
+		}
+	}
+}

@@ -2,6 +2,8 @@ package keeper
 
 import (
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -127,5 +129,44 @@ func TestUnsealingIsWithinTheLimits(t *testing.T) {
 			}
 		}
 		clock.at = clock.at.Add(5 * time.Second)
+	}
+}
+
+func TestRefusalsAreLoggedAgainAfterAQuietTime(t *testing.T) {
+	t.Parallel()
+	clock := &hands{time.Unix(1000, 0)}
+	a := newAskers(clock.now)
+	for i, c := range []struct {
+		pause time.Duration
+		want  bool
+	}{{0, true}, {quietFor, false}, {quietFor, false}, {quietFor + 1, true}} {
+		clock.at = clock.at.Add(c.pause)
+		var first bool
+		for range int(shareLimit.burst) + 1 {
+			_, first = a.give("p", routeFetch)
+		}
+		if first != c.want {
+			t.Errorf("%d: logged %t", i, first)
+		}
+	}
+}
+
+// A full list drops its oldest entry. The longest list still fits into a status.
+func TestListOfAskersKeepsTheNewest(t *testing.T) {
+	t.Parallel()
+	clock := &hands{time.Unix(1000, 0)}
+	a := newAskers(clock.now)
+	var want []string
+	for i := range maxAskers {
+		clock.at = clock.at.Add(time.Second)
+		long, short := fmt.Sprint("a", i, strings.Repeat("x", 2000)), fmt.Sprintf("b%0199d", i)
+		a.admit(short, routeContribute)
+		a.admit(long, routeContribute)
+		want = slices.Insert(want, 0, long[:200]+"...", short)
+	}
+	answer := statusAnswer(Status{Askers: a.list()})
+	s, err := parseStatus(answer)
+	if len(answer) > maxStatusAnswer || !slices.EqualFunc(s.Askers, want[:maxAskers], func(a Asking, peer string) bool { return a.Peer == peer }) {
+		t.Errorf("%d bytes, %v: %v", len(answer), err, s.Askers)
 	}
 }

@@ -110,6 +110,7 @@ func TestProgramSaysWhatIsWrong(t *testing.T) {
 		"bad cluster id":     {[]string{"--socket", good, "--cluster-id", "abc"}, "32 hexadecimal digits"},
 		"bad level":          {[]string{"--socket", good, "--log-level", "loud"}, "debug, info"},
 		"bad address":        {[]string{"--socket", good, "--listen", "nowhere"}, "cannot listen"},
+		"bad metrics port":   {[]string{"--socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"}, "metrics port cannot listen"},
 		"argument":           {[]string{"--socket", good, "start"}, "unexpected argument"},
 		"unknown flag":       {[]string{"--sockets", good}, "not defined"},
 	} {
@@ -119,5 +120,14 @@ func TestProgramSaysWhatIsWrong(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v", name, err)
 		}
+	}
+}
+
+// A stop during the wait for an identity is no failure.
+func TestProgramStopsBeforeItHasAnIdentity(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if err := keeper.App(new(output)).RunContext(ctx, []string{"keeper", "--socket", "unix:///no/such.sock"}); err != nil {
+		t.Error(err)
 	}
 }

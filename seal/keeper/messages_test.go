@@ -270,3 +270,37 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		t.Error("a share with an impossible roster was accepted")
 	}
 }
+
+func TestStatusIsBoundedAndPrintable(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(*Status){
+		"":                 func(*Status) {},
+		"long version":     func(s *Status) { s.Version += "x" },
+		"too many slots":   func(s *Status) { s.Slots = append(s.Slots, s.Slots[0]) },
+		"too many askers":  func(s *Status) { s.Askers = make([]Asking, maxAskers+1) },
+		"impossible slot":  func(s *Status) { s.Slots[0].Index++ },
+		"space in a peer":  func(s *Status) { s.Askers = []Asking{{Peer: " "}} },
+		"control in an op": func(s *Status) { s.Askers = []Asking{{Op: "\x7f"}} },
+	} {
+		s := Status{Version: strings.Repeat("!~", 128), Slots: slices.Repeat([]HeldSlot{{Slot: someSlot}}, 1+maxPending)}
+		s.Slots[0].Current, s.Slots[0].Index = true, seal.MaxShares
+		change(&s)
+		if got, err := parseStatus(statusAnswer(s)); (err == nil) != (name == "") || err == nil && !slices.Equal(got.Slots, s.Slots) {
+			t.Errorf("%q: %v, %v", name, got.Slots, err)
+		}
+	}
+}
+
+func TestRequestIsOneShallowObject(t *testing.T) {
+	t.Parallel()
+	for body, want := range map[string]bool{
+		`{"a":[[[1]]]}`: true, `{"a":[[[[1]]]]}`: false,
+		`{"a":{"a":"a"}}`: true, `{"a":{"b":1,"B":1}}`: false,
+		`{"a":["b","b","b"]}`: true, `{"a":[],"a":1}`: false,
+		`{"a":1e999}`: true, `{}{}`: false, `[]`: false, `1`: false, `{`: false,
+	} {
+		if err := parseEmpty([]byte(body), false); (err == nil) != want {
+			t.Errorf("%s: %v", body, err)
+		}
+	}
+}

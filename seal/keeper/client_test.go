@@ -1,0 +1,87 @@
+package keeper
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/iotest"
+	"time"
+
+	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/seal/internal/locked"
+)
+
+// canned is a transport with one answer, and the body of that answer.
+type canned struct {
+	io.Reader
+	answer http.Response
+	closed bool
+}
+
+func (c *canned) RoundTrip(*http.Request) (*http.Response, error) { return &c.answer, nil }
+func (c *canned) Close() error                                    { c.closed = true; return nil }
+func (c *canned) client() *Client {
+	return &Client{base: "https://k", http: &http.Client{Transport: c}}
+}
+
+func answering(body string) *canned {
+	c := &canned{Reader: strings.NewReader(body)}
+	c.answer = http.Response{StatusCode: 200, Body: c, TLS: handshake("/spike/keeper/k")}
+	return c
+}
+
+func TestAnswersAtTheirLimits(t *testing.T) {
+	t.Parallel()
+	for limit, ask := range map[int]func(*Client) error{
+		4 << 10:  func(c *Client) error { _, err := c.Holds(t.Context()); return err },
+		64 << 10: func(c *Client) error { _, err := c.Status(t.Context()); return err },
+	} {
+		full := "{}" + strings.Repeat(" ", limit-2)
+		for body, want := range map[string]bool{full: true, full + " ": false, "{": false} {
+			k := answering(body)
+			if err := ask(k.client()); (err == nil) != want || !k.closed {
+				t.Errorf("%d of %d bytes: %v, closed %t", len(body), limit, err, k.closed)
+			}
+		}
+	}
+}
+
+func TestClientTakesNoShareFromAFaultyAnswer(t *testing.T) {
+	good := string(fetchAnswer(nil, canary))
+	expired, broken, refusing := answering(good), answering(good), answering(`{"err":"access_unauthorized"}`)
+	expired.answer.TLS.PeerCertificates[0].NotAfter = time.Unix(1, 0)
+	broken.Reader = io.MultiReader(broken.Reader, iotest.ErrReader(errors.New("reset")))
+	refusing.answer.StatusCode = 403
+	watch := locked.NewWatch(canary[:31])
+	defer watch.Stop()
+	for _, c := range []struct {
+		keeper *canned
+		why    string
+		wiped  int64
+	}{
+		{expired, identity.ErrExpired.Error(), 0},
+		{broken, "reset", 0},
+		{refusing, "check its trust domains", 0},
+		{answering(string(fetchAnswer(nil, canary[:31]))), "not a share", 1},
+		{answering(strings.Replace(good, "}", `,"share":1}`, 1)), errBadAnswer.Error(), 1},
+	} {
+		share, err := c.keeper.client().Fetch(t.Context(), someSlot)
+		if wiped := watch.Wiped(); share != nil || !strings.Contains(fmt.Sprint(err), c.why) || wiped != c.wiped {
+			t.Errorf("%s: %v; %d copies were wiped", c.why, err, wiped)
+		}
+	}
+}
+
+func TestAddressIsOnlyHostAndPort(t *testing.T) {
+	t.Parallel()
+	for address, want := range map[string]bool{
+		"https://k:1/": true, "https://": false, "https://k:x": false, "https://k:1?a": false, "https://u@k:1": false,
+	} {
+		if _, err := NewClient(ClientOptions{Name: "k", URL: address, TrustDomains: ourDomains, Source: keylessSource()}); (err == nil) != want {
+			t.Errorf("%s: %v", address, err)
+		}
+	}
+}
