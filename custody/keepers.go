@@ -19,8 +19,8 @@ import (
 const (
 	// lookTimeout bounds a check of all Keepers. The check reports a Keeper that hangs.
 	lookTimeout = 2 * time.Second
-	// lookFresh is the greatest age of a check that the status shows. It limits the requests to
-	// Keepers, which refuse a peer that asks too often.
+	// lookFresh is the greatest age of a check that the status shows. So the status seldom waits
+	// for the Keepers, and makes few requests to them.
 	lookFresh = time.Second
 	// watchFresh is the time for which the metrics show the last check of the refilling loop.
 	watchFresh = 30 * time.Second

@@ -58,6 +58,23 @@ func TestKeepersAreProven(t *testing.T) {
 	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
 }
 
+// A script has the Keepers verified in a loop, more often than they answer one peer. They stay good,
+// and a Keeper that restarts meanwhile gets its share again.
+func TestKeepersVerifiedInALoop(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	cl := c.Client(nodetest.Role("operator"))
+	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
+	for began, n := time.Now(), 0; n < 300 && time.Since(began) < 4*time.Second; n++ {
+		if err := verified(cl, 3); err != nil {
+			t.Fatalf("check %d: %v", n, err)
+		}
+	}
+	c.StopKeeper(2)
+	c.StartKeeper(2)
+	nodetest.Eventually(t, "all are proven again", func() error { return verified(cl, 3) })
+}
+
 // A peer without keys cannot check any proof. It says so, and reports what the Keepers claim.
 func TestSealedPeerCannotHaveKeepersProven(t *testing.T) {
 	t.Parallel()

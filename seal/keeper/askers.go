@@ -4,6 +4,8 @@ import (
 	"sort"
 	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 )
 
 // maxAskers bounds the entries for clients, one for each identity and operation. When the list is
@@ -11,7 +13,10 @@ import (
 const maxAskers = 128
 
 // pace is a limit for one identity: a number of requests at once, and a steady number per second.
-type pace struct{ burst, rate float64 }
+type pace struct {
+	burst int
+	rate  rate.Limit
+}
 
 var (
 	// requestLimit applies to all requests of one kind, successful or not.
@@ -22,27 +27,12 @@ var (
 	// that checks the Keepers still learns that one is empty, even if other peers with its identity
 	// ask often.
 	shareLimit = pace{10, 1}
+	// clientLimit is the part of requestLimit that one Client uses. Five peers with one shared
+	// identity stay within the limit together. The burst leaves room for requests that arrive late.
+	clientLimit = pace{requestLimit.burst/5 - connectionsPerClient, requestLimit.rate / 5}
 )
 
-// bucket is a token bucket: each request takes one token.
-type bucket struct {
-	tokens float64
-	at     time.Time // time of the last request; zero if the bucket is full
-}
-
-func (b *bucket) take(p pace, now time.Time) bool {
-	if b.at.IsZero() {
-		b.tokens = p.burst
-	} else if passed := now.Sub(b.at).Seconds(); passed > 0 {
-		b.tokens = min(p.burst, b.tokens+passed*p.rate)
-	}
-	b.at = now
-	if b.tokens < 1 {
-		return false
-	}
-	b.tokens--
-	return true
-}
+func (p pace) limiter() *rate.Limiter { return rate.NewLimiter(p.rate, p.burst) }
 
 // Asking is the Keeper's record of one identity and operation.
 type Asking struct {
@@ -62,7 +52,7 @@ const quietFor = time.Minute
 type asking struct {
 	count, refused   uint64
 	last             time.Time
-	requests, shares bucket
+	requests, shares *rate.Limiter
 	refusedAt        time.Time // time of the last refusal
 }
 
@@ -86,7 +76,7 @@ func (a *askers) admit(peer, route string) (ok, first bool) {
 	now, e := a.now(), a.of(peer, route)
 	e.count++
 	e.last = now
-	return e.judge(e.requests.take(requestLimit, now))
+	return e.judge(e.requests.AllowN(now, 1))
 }
 
 // give reports whether an admitted request may get the share that it asks for. first is as in
@@ -96,7 +86,7 @@ func (a *askers) give(peer, route string) (ok, first bool) {
 	defer a.mu.Unlock()
 	now, e := a.now(), a.of(peer, route)
 	e.last = now // of may have made a new entry
-	return e.judge(e.shares.take(shareLimit, now))
+	return e.judge(e.shares.AllowN(now, 1))
 }
 
 func (e *asking) judge(ok bool) (_, first bool) {
@@ -114,7 +104,7 @@ func (a *askers) of(peer, route string) *asking {
 	e := a.by[key]
 	if e == nil {
 		a.makeRoom()
-		e = &asking{}
+		e = &asking{requests: requestLimit.limiter(), shares: shareLimit.limiter()}
 		a.by[key] = e
 	}
 	return e

@@ -142,7 +142,7 @@ func TestRefusalsAreLoggedAgainAfterAQuietTime(t *testing.T) {
 	}{{0, true}, {quietFor, false}, {quietFor, false}, {quietFor + 1, true}} {
 		clock.at = clock.at.Add(c.pause)
 		var first bool
-		for range int(shareLimit.burst) + 1 {
+		for range shareLimit.burst + 1 {
 			_, first = a.give("p", routeFetch)
 		}
 		if first != c.want {

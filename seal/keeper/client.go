@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/time/rate"
 
 	"github.com/spike-ha/spike-ha/identity"
 	"github.com/spike-ha/spike-ha/seal"
@@ -37,11 +38,16 @@ type ClientOptions struct {
 }
 
 // Client reaches one Keeper. It implements seal.Keeper.
+//
+// A Client stays within the Keeper's limit for requests: calls that come faster wait in line.
+// Otherwise a script that checks the Keepers in a loop would make them refuse this peer. The peer
+// would then report them as unreachable, and could not refill them.
 type Client struct {
 	name   string
 	base   string
 	http   *http.Client
 	roster func() Roster
+	lines  map[string]*rate.Limiter // one for each route
 }
 
 var _ seal.Keeper = (*Client)(nil)
@@ -52,6 +58,9 @@ const (
 	maxAnswer       = 4 << 10
 	maxStatusAnswer = 64 << 10
 )
+
+// connectionsPerClient bounds the requests that a client has in flight.
+const connectionsPerClient = 4
 
 // NewClient returns a client, which connects on first use.
 func NewClient(o ClientOptions) (*Client, error) {
@@ -77,7 +86,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 		DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
 		TLSHandshakeTimeout: 5 * time.Second,
 		IdleConnTimeout:     30 * time.Second, // short, so that connections soon use a rotated SVID
-		MaxConnsPerHost:     4,
+		MaxConnsPerHost:     connectionsPerClient,
 		DisableCompression:  true,
 	}
 	roster := func() Roster {
@@ -88,10 +97,19 @@ func NewClient(o ClientOptions) (*Client, error) {
 		}
 		return Roster{}
 	}
-	return &Client{name: o.Name, base: "https://" + u.Host, roster: roster, http: &http.Client{
+	return &Client{name: o.Name, base: "https://" + u.Host, roster: roster, lines: newLines(clientLimit), http: &http.Client{
 		Transport:     transport,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}, nil
+}
+
+// newLines returns a limiter for each route, because a Keeper counts each route by itself.
+func newLines(limit pace) map[string]*rate.Limiter {
+	lines := make(map[string]*rate.Limiter, len(operations))
+	for route := range operations {
+		lines[route] = limit.limiter()
+	}
+	return lines
 }
 
 // Name implements seal.Keeper.
@@ -204,8 +222,24 @@ func (c *Client) post(ctx context.Context, route string, body []byte, out any) e
 	})
 }
 
+// wait returns when the next request may be sent to route. It returns ErrThrottled at once if the
+// line is too long for the deadline of ctx.
+func (c *Client) wait(ctx context.Context, route string) error {
+	switch err := c.lines[route].Wait(ctx); {
+	case err == nil:
+		return nil
+	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+		return fmt.Errorf("keeper: %s: %w", c.name, err)
+	default:
+		return seal.ErrThrottled
+	}
+}
+
 // ask sends one request, passes the answer to take, and then wipes the answer.
 func (c *Client) ask(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
+	if err := c.wait(ctx, route); err != nil {
+		return err
+	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.base+route, bytes.NewReader(body))
 	if err != nil {
 		return fmt.Errorf("keeper: %w", err)

@@ -1,6 +1,7 @@
 package keeper
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -10,7 +11,10 @@ import (
 	"testing/iotest"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
@@ -24,13 +28,43 @@ type canned struct {
 func (c *canned) RoundTrip(*http.Request) (*http.Response, error) { return &c.answer, nil }
 func (c *canned) Close() error                                    { c.closed = true; return nil }
 func (c *canned) client() *Client {
-	return &Client{base: "https://k", http: &http.Client{Transport: c}}
+	return &Client{base: "https://k", lines: newLines(clientLimit), http: &http.Client{Transport: c}}
 }
 
 func answering(body string) *canned {
 	c := &canned{Reader: strings.NewReader(body)}
 	c.answer = http.Response{StatusCode: 200, Body: c, TLS: handshake("/spike/keeper/k")}
 	return c
+}
+
+// Unlimited makes c send every request at once, as a hostile peer would.
+func Unlimited(c *Client) *Client {
+	c.lines = newLines(pace{1, rate.Inf})
+	return c
+}
+
+// A call that cannot get its turn in time sends nothing. Calls to other routes do not wait for it.
+func TestCallsWaitInLinesByRoute(t *testing.T) {
+	t.Parallel()
+	k := answering("{}")
+	c := k.client()
+	c.lines = newLines(pace{1, rate.Every(24 * time.Hour)})
+	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+	defer cancel()
+	if _, err := c.Holds(ctx); err != nil {
+		t.Fatal(err)
+	}
+	k.Reader, k.closed = strings.NewReader("{}"), false
+	if _, err := c.Holds(ctx); !errors.Is(err, seal.ErrThrottled) || k.closed {
+		t.Errorf("beyond the limit: %v, sent %t", err, k.closed)
+	}
+	if _, err := c.Status(ctx); err != nil {
+		t.Errorf("another route: %v", err)
+	}
+	cancel()
+	if _, err := c.Holds(ctx); !errors.Is(err, context.Canceled) {
+		t.Errorf("after the caller has left: %v", err)
+	}
 }
 
 func TestAnswersAtTheirLimits(t *testing.T) {

@@ -72,7 +72,7 @@ func TestLimitsOfRequests(t *testing.T) {
 			t.Errorf("%d bytes: %d, %v", size, status, err)
 		}
 	}
-	c := client(t, r, "k", peer)
+	c := keeper.Unlimited(client(t, r, "k", peer))
 	var err error
 	for n := 0; n < 10_000 && err == nil; n++ {
 		_, err = c.Holds(t.Context())

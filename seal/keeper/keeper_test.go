@@ -187,7 +187,7 @@ func TestPlaceFetchSettle(t *testing.T) {
 func TestPendingSetsAreBounded(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
-	c := client(t, serve(t, a, "k", keeper.ServerOptions{}), "k", issued(t, a, "/spike/nexus", time.Hour))
+	c := keeper.Unlimited(client(t, serve(t, a, "k", keeper.ServerOptions{}), "k", issued(t, a, "/spike/nexus", time.Hour)))
 	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 200, 1), share(1)), c.Settle(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
 		t.Fatal(err)
 	}
@@ -366,7 +366,7 @@ func TestOpenConnectionEndsWithItsSVID(t *testing.T) {
 		if resp.StatusCode != http.StatusOK || time.Now().After(deadline) {
 			t.Fatalf("answer %d: %d", served, resp.StatusCode)
 		}
-		<-time.After(20 * time.Millisecond) // the test is about the passing of time
+		<-time.After(60 * time.Millisecond) // time has to pass, and a Keeper answers only 20 requests a second
 	}
 }
 

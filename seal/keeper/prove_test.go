@@ -63,8 +63,8 @@ func TestThrottledAndRemembered(t *testing.T) {
 	a := authority(t, "spike.ist")
 	began := time.Now().Add(-time.Second)
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
-	greedy := client(t, r, "keeper-1", issued(t, a, "/spike/nexus/greedy", time.Hour))
-	decent := client(t, r, "keeper-1", issued(t, a, "/spike/nexus/decent", time.Hour))
+	greedy := keeper.Unlimited(client(t, r, "keeper-1", issued(t, a, "/spike/nexus/greedy", time.Hour)))
+	decent := keeper.Unlimited(client(t, r, "keeper-1", issued(t, a, "/spike/nexus/decent", time.Hour)))
 	if err := decent.Place(t.Context(), slot(1, 1, 1, 1), share(1)); err != nil {
 		t.Fatal(err)
 	}
@@ -106,6 +106,27 @@ func TestThrottledAndRemembered(t *testing.T) {
 	if len(found) != 4 || found["decent place"].Count != 1 || found["decent status"].Count != 1 {
 		t.Errorf("%+v", s.Askers)
 	}
+}
+
+// Five peers with one identity ask without a pause, and more often than the Keeper answers at once.
+// The Keeper refuses none of them.
+func TestClientsStayWithinTheLimit(t *testing.T) {
+	t.Parallel()
+	a := authority(t, "spike.ist")
+	r, shared := serve(t, a, "k", keeper.ServerOptions{}), issued(t, a, "/spike/nexus", time.Hour)
+	var peers sync.WaitGroup
+	for range 5 {
+		c := client(t, r, "k", shared)
+		peers.Go(func() {
+			for n := range 24 {
+				if _, err := c.Holds(t.Context()); err != nil {
+					t.Errorf("request %d: %v", n, err)
+					return
+				}
+			}
+		})
+	}
+	peers.Wait()
 }
 
 // A peer with a previous share set cannot make a Keeper drop the share of the current one. This

@@ -176,7 +176,7 @@ func TestThrottlingIsLoggedOnce(t *testing.T) {
 		routeShard: {[]byte("{}"), shareLimit},
 		routeHolds: {[]byte("{}"), requestLimit},
 	} {
-		for range int(c.limit.burst) {
+		for range c.limit.burst {
 			k.post("a", route, c.body)
 		}
 		k.logged.Reset()

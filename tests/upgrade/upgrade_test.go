@@ -18,6 +18,7 @@ import (
 	// The import makes a cached test result invalid when the programs change.
 	_ "github.com/spike-ha/spike-ha/cli"
 	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/pause"
 	"github.com/spike-ha/spike-ha/internal/process"
 	_ "github.com/spike-ha/spike-ha/node"
 	"github.com/spike-ha/spike-ha/secret"
@@ -200,6 +201,8 @@ func (u *upgrading) keepers(what string, i int) {
 	u.t.Helper()
 	u.restart(u.Keeper(i), u.now)
 	u.eventually("all Keepers have their shares: "+what, func() error {
+		// A peer of the previous version passes every request on, beyond the limit of the Keepers.
+		pause.For(u.t.Context(), 100*time.Millisecond)
 		s, err := u.operator.VerifyKeepers(u.t.Context()) // the status may be a second old
 		if err != nil {
 			return err
