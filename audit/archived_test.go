@@ -243,6 +243,7 @@ func TestHowCopiesContinueOneAnother(t *testing.T) {
 	}{
 		"the same number":       {one, next(1, 1, head), "altered ", "has records to 1"},
 		"one number skipped":    {one, next(1, 3, head), "missing ", "records 2 to 2"},
+		"edited":                {one, next(1, 2, "ab"), "altered ", "cut, edited or exchanged"},
 		"skipped at a restore":  {one, next(2, 3, head), "missing ", "records 2 to 2"},
 		"another hash":          {one, next(2, 2, "ab"), "altered ", "does not continue 1/1:"},
 		"torn before a restore": {one + "{", next(2, 2, head), "altered ", "before it was archived"},
@@ -292,5 +293,34 @@ func TestSpanEndsAtOrAfterItsName(t *testing.T) {
 		if last != want || (err != nil) != (want == 0) {
 			t.Errorf("records %d to %d, %v", first, last, err)
 		}
+	}
+}
+
+// The numbers of records can begin anew after a restore. So copies are ordered by incarnation first.
+func TestCopiesAreOrderedByIncarnation(t *testing.T) {
+	t.Parallel()
+	one := chained(audit.Record{})
+	two := strings.TrimPrefix(chained(audit.Record{}, audit.Record{}), one)
+	r := archived(t, []audit.Part{single(2, 1, one), single(1, 2, two), single(1, 1, one)}).Report
+	if len(r.Findings) > 0 || r.Count != 1 || r.Files != 3 {
+		t.Errorf("%+v", r)
+	}
+}
+
+// A copy that is missing or altered gives a finding. Any other failure ends the verification.
+func TestFailuresOfACopy(t *testing.T) {
+	t.Parallel()
+	failing := func(err error) []audit.Part {
+		return []audit.Part{{Name: "copy", First: 1, Last: 7, Read: func(read func(io.Reader) error) error {
+			return read(iotest.ErrReader(fmt.Errorf("object: %w", err)))
+		}}}
+	}
+	find(t, "missing", archived(t, failing(audit.ErrMissing)).Report, "")
+	r := archived(t, failing(audit.ErrAltered)).Report
+	if find(t, "altered", r, audit.Altered); !strings.Contains(fmt.Sprint(r.Findings), "records 1 to 7") {
+		t.Errorf("%+v", r.Findings)
+	}
+	if _, err := audit.VerifyArchived("nexus-1", failing(io.ErrClosedPipe), 1, nil); !errors.Is(err, io.ErrClosedPipe) {
+		t.Error(err)
 	}
 }

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // DefaultFileBytes is the size at which the log closes a file and begins the next one.
@@ -88,7 +90,7 @@ func Open(cfg Config) (*Log, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
+	if err := durable.MkdirAll(cfg.Dir); err != nil {
 		return nil, fmt.Errorf("audit directory: %w", err)
 	}
 	l := &Log{cfg: cfg, due: make(chan struct{}, 1), lost: make(chan struct{})}
@@ -147,7 +149,7 @@ func (l *Log) resume() error {
 			}
 			return nil
 		}
-		if err := errors.Join(os.Remove(path), syncDir(l.cfg.Dir)); err != nil {
+		if err := durable.Remove(path); err != nil {
 			return err
 		}
 	}
@@ -192,7 +194,7 @@ func setAside(file *os.File, from int64) (err error) {
 		return err
 	}
 	_, err = io.Copy(aside, io.NewSectionReader(file, from, 1<<62))
-	return errors.Join(err, aside.Sync(), aside.Close(), syncDir(filepath.Dir(file.Name())))
+	return errors.Join(err, aside.Sync(), aside.Close(), durable.SyncDir(filepath.Dir(file.Name())))
 }
 
 // rewrite writes the content of a file again, so that the next fsync covers all of it. After a
@@ -341,7 +343,7 @@ func (l *Log) writeChunk(c *chunk) error {
 		if err != nil {
 			return err
 		}
-		if err := syncDir(l.cfg.Dir); err != nil {
+		if err := durable.SyncDir(l.cfg.Dir); err != nil {
 			return errors.Join(err, next.Close(), os.Remove(c.file))
 		}
 		if l.file != nil {

@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -103,6 +104,32 @@ func TestUnreadableLogIsAnError(t *testing.T) {
 		for reader, err := range errs {
 			if !errors.Is(err, os.ErrNotExist) {
 				t.Errorf("%s of %s: %v", reader, dir, err)
+			}
+		}
+	}
+}
+
+// A file that opens but gives an error is not taken for an empty one, wherever it is in the log.
+func TestFailedReadIsAnError(t *testing.T) {
+	t.Parallel()
+	for broken := range uint64(3) {
+		dir := t.TempDir()
+		for i := range uint64(3) {
+			path := store(t, dir, i+1, chained(audit.Record{Seq: i + 1}))
+			if i != broken {
+				continue
+			}
+			if err := errors.Join(os.Remove(path), os.Mkdir(path, 0o700)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		errs := map[string]error{}
+		_, errs["FindUnfinished"] = audit.FindUnfinished(dir, 3)
+		_, errs["Find"] = audit.Find(t.Context(), dir, audit.Query{After: 2})
+		_, errs["Verify"] = audit.Verify(dir, nil)
+		for reader, err := range errs {
+			if !errors.Is(err, syscall.EISDIR) {
+				t.Errorf("%s, file %d: %v", reader, broken+1, err)
 			}
 		}
 	}

@@ -381,14 +381,6 @@ func list(dir string) ([]string, error) {
 	return files, nil
 }
 
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
-}
-
 func seekEnd(f *os.File) error {
 	_, err := f.Seek(0, io.SeekEnd)
 	return err

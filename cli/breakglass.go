@@ -21,6 +21,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/cli/internal/share"
+	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/seal/recoveryfile"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -76,33 +77,10 @@ func keygen(c *cli.Context) error {
 		identity, recipient = key.String(), key.Recipient().String()
 	}
 	text := fmt.Sprintf("# created: %s\n# public key: %s\n%s\n", time.Now().UTC().Format(time.RFC3339), recipient, identity)
-	if err := writePrivate(c.String("out"), []byte(text)); err != nil {
+	if err := durable.Create(c.String("out"), []byte(text)); err != nil {
 		return err
 	}
 	return show(c, map[string]string{"recipient": recipient, "file": c.String("out")}, func(w io.Writer) { fmt.Fprintln(w, recipient) })
-}
-
-// writePrivate creates a file that only its owner can read. After an error, the file does not
-// exist.
-func writePrivate(name string, content []byte) error {
-	file, err := os.OpenFile(name, os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(content)
-	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
-		os.Remove(name)
-	}
-	return err
-}
-
-// syncDir makes the names of new files survive a loss of power.
-func syncDir(name string) error {
-	dir, err := os.Open(name)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 func recoverShares(c *cli.Context, dial dialer) error {
@@ -176,7 +154,7 @@ func recoveryDir(c *cli.Context) (string, error) {
 	if len(plain)+len(encrypted) > 0 {
 		return "", usage("%s holds recovery files already; move them away first", dir)
 	}
-	return dir, os.MkdirAll(dir, 0o700)
+	return dir, durable.MkdirAll(dir)
 }
 
 func namedRecipients(c *cli.Context) ([]string, error) {
@@ -270,14 +248,14 @@ func recoverEncrypted(ctx context.Context, c *cli.Context, cl *client.Client, di
 		names = append(names, filepath.Join(dir, file.Name()))
 	}
 	for i, name := range names {
-		if err := writePrivate(name, contents[i]); err != nil {
+		if err := durable.Create(name, contents[i]); err != nil {
 			for _, written := range names[:i] { // write all files or none
 				os.Remove(written)
 			}
 			return nil, "", err
 		}
 	}
-	return names, set, syncDir(dir)
+	return names, set, nil
 }
 
 func restoreShare(c *cli.Context, dial dialer) error {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
 	"sort"
 	"time"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/membership"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // Types of other packages that callers use.
@@ -244,7 +244,7 @@ func Start(ctx context.Context, c Config) (_ *Node, err error) {
 	if err := c.complete(); err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
+	if err := durable.MkdirAll(c.Dir); err != nil {
 		return nil, fmt.Errorf("make the data directory: %w", err)
 	}
 	n := newNode(c)

@@ -12,6 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/membership"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // A peer that dies directly after a step became durable continues from there.
@@ -207,13 +208,13 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 	must(t, err)
 	b[11]++
 	b[11]++
-	must(t, storage.WriteFile(filepath.Join(dir, membership.MarkerFile), b))
+	must(t, durable.Replace(filepath.Join(dir, membership.MarkerFile), b))
 	if err := c.tryStart("n1"); !errors.Is(err, ErrNewerFormat) {
 		t.Errorf("newer marker: %v", err)
 	}
 
 	b[11], b[20] = 1, b[20]^1
-	must(t, storage.WriteFile(filepath.Join(dir, membership.MarkerFile), b))
+	must(t, durable.Replace(filepath.Join(dir, membership.MarkerFile), b))
 	if err := c.tryStart("n1"); !errors.Is(err, ErrCorruptMarker) {
 		t.Errorf("damaged marker: %v", err)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/custody"
+	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -80,6 +81,23 @@ func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
 		t.Fatal(err)
 	}
 	again.eventually("it serves", func() bool { return !again.door.Sealed() })
+}
+
+// The seal of a peer and its end are acknowledged only when they are on the disk.
+func TestSealOfOnePeerIsDurable(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	for on, synced := range map[bool][]string{true: {".new-*", "."}, false: {"."}} {
+		durabletest.Check(t, func(dir string) func() error {
+			p.stop()
+			p = p.world.start(t, dir)
+			request := client.SealRequest{Peer: "nexus-1", Force: true}
+			if err := p.SetSealed(ctx, !on, request); err != nil {
+				t.Fatal(err)
+			}
+			return func() error { return p.SetSealed(ctx, on, request) }
+		}, synced...)
+	}
 }
 
 // An operator seals a peer while it asks the cluster whether it may have keys. It gets none, not

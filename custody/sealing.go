@@ -9,6 +9,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/peers"
 	"github.com/spike-ha/spike-ha/replica"
@@ -128,21 +129,9 @@ func (c *Custody) sealHere(ctx context.Context, call sealCall) (done struct{}, e
 // mark durably creates or removes an empty file.
 func mark(name string, there bool) error {
 	if there {
-		file, err := os.OpenFile(name, os.O_CREATE|os.O_WRONLY, 0o600)
-		if err != nil {
-			return err
-		}
-		if err := errors.Join(file.Sync(), file.Close()); err != nil {
-			return err
-		}
-	} else if err := os.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
+		return durable.Replace(name, nil)
 	}
-	dir, err := os.Open(filepath.Dir(name))
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
+	return durable.Remove(name)
 }
 
 // findMark checks at the start whether this peer was sealed. An unreadable mark is an error, so the

@@ -15,6 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/backup"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // These functions work on the data directory of a stopped peer, or create one. Each change is
@@ -119,7 +120,7 @@ func Restore(ctx context.Context, r Restoring) (report backup.Report, incarnatio
 	}
 	incarnation = seeding.Incarnation + rand.Uint64N(1<<20)
 	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address, incarnation, r.Logger
-	if err := os.MkdirAll(r.DataDir, 0o700); err != nil {
+	if err := durable.MkdirAll(r.DataDir); err != nil {
 		return report, 0, err
 	}
 	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d", report.Cluster, report.Incarnation, incarnation)

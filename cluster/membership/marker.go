@@ -16,6 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // The marker records the cluster that the data directory belongs to, and how far forming has come.
@@ -98,7 +99,7 @@ func WriteMarker(dir string, m *peerpb.Marker) error {
 	if err != nil {
 		return err
 	}
-	return storage.WriteFile(filepath.Join(dir, MarkerFile), b)
+	return durable.Replace(filepath.Join(dir, MarkerFile), b)
 }
 
 // Identity returns the cluster's id and incarnation, which are drawn when the cluster forms. ok is

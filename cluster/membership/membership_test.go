@@ -20,6 +20,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
+	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
 )
 
 // fakeLog is the log of n1. n1 leads, and its configuration changes at once.
@@ -67,6 +68,20 @@ func (l *fakeLog) Transfer(_ context.Context, to string) error {
 type noState struct{}
 
 func (noState) Write(io.Writer) error { return nil }
+
+// Everything in a seeded directory is on the disk before the directory gets its name.
+func TestSeedIsDurable(t *testing.T) {
+	t.Parallel()
+	const snapshot = "n1.seed/snapshots/*.tmp"
+	durabletest.Check(t, func(dir string) func() error {
+		return func() error {
+			return Seed(t.Context(), Seeding{Dir: filepath.Join(dir, "n1"), ID: "n1", Address: "n1:1",
+				ClusterID: [16]byte{1}, Incarnation: 5, Index: 9, Term: 3, State: noState{}})
+		}
+	}, ".", "n1.seed/log.db",
+		snapshot+"/meta.json", snapshot+"/.new-*", snapshot, snapshot+"/state.bin", snapshot+"/meta.json", "n1.seed/snapshots",
+		"n1.seed/.new-*", "n1.seed", "n1.seed", ".")
+}
 
 // aMember opens the membership of n1 on seeded data, with the given log.
 func aMember(t *testing.T, log Log) (ms *Members, dir string) {

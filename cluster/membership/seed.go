@@ -14,6 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftlogger"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // Seeding describes the content of a new data directory.
@@ -54,18 +55,18 @@ func Seed(ctx context.Context, s Seeding) error {
 	if err := os.RemoveAll(staging); err != nil { // left by an interrupted attempt
 		return err
 	}
-	if err := os.MkdirAll(staging, 0o700); err != nil {
+	if err := durable.MkdirAll(staging); err != nil {
 		return err
 	}
 	err := s.write(ctx, staging)
 	if err == nil {
-		err = storage.SyncDir(staging)
+		err = durable.SyncDir(staging)
 	}
 	if err == nil {
 		err = os.Rename(staging, s.Dir) // this also replaces an empty directory
 	}
 	if err == nil {
-		return storage.SyncDir(filepath.Dir(filepath.Clean(s.Dir)))
+		return durable.SyncDir(filepath.Dir(filepath.Clean(s.Dir)))
 	}
 	_ = os.RemoveAll(staging)
 	return fmt.Errorf("make the data of peer %s: %w", s.ID, err)

@@ -14,7 +14,6 @@ import (
 	"net"
 	"net/url"
 	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -22,6 +21,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 const (
@@ -138,16 +138,7 @@ func (c *ca) save(file string) error {
 	}
 	data := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
 	data = append(data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.cert.Raw})...)
-	tmp, err := os.CreateTemp(filepath.Dir(file), ".devca-*") // CreateTemp gives it mode 0600
-	if err != nil {
-		return fmt.Errorf("devca: cannot keep the authority's key: %w", err)
-	}
-	defer os.Remove(tmp.Name())
-	_, err = tmp.Write(data)
-	if err = errors.Join(err, tmp.Sync(), tmp.Close()); err == nil {
-		err = os.Rename(tmp.Name(), file)
-	}
-	if err != nil {
+	if err := durable.Replace(file, data); err != nil {
 		return fmt.Errorf("devca: cannot keep the authority's key: %w", err)
 	}
 	return nil

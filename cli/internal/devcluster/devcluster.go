@@ -28,6 +28,8 @@ import (
 	"path/filepath"
 	"strconv"
 	"syscall"
+
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 const (
@@ -166,19 +168,5 @@ func writeJSON(name string, value any) error {
 	if err != nil {
 		return err
 	}
-	return writeFile(name, append(raw, '\n'))
-}
-
-// writeFile replaces a file atomically.
-func writeFile(name string, content []byte) error {
-	file, err := os.CreateTemp(filepath.Dir(name), ".new-*") // mode 0600
-	if err != nil {
-		return err
-	}
-	defer os.Remove(file.Name())
-	_, err = file.Write(content)
-	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
-		return err
-	}
-	return os.Rename(file.Name(), name)
+	return durable.Replace(name, append(raw, '\n'))
 }

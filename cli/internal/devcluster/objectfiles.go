@@ -15,6 +15,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // The files of a cluster with objects, relative to its directory.
@@ -50,7 +52,7 @@ func (h *home) prepareObjects(spikectl string) error {
 	// The profile names no socket, so that each caller keeps its own identity.
 	profile := fmt.Appendf(nil, "[profile %s]\nregion = us-east-1\n"+
 		"credential_process = '%s' object credentials\n", Profile, strings.ReplaceAll(spikectl, "'", `'\''`))
-	if err := writeFile(h.path(profileFile), profile); err != nil {
+	if err := durable.Replace(h.path(profileFile), profile); err != nil {
 		return err
 	}
 	if _, err := os.Stat(h.path(authorityFile)); !errors.Is(err, fs.ErrNotExist) {
@@ -65,7 +67,7 @@ func (h *home) keepStoreKey(store string) (string, error) {
 	key, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		key = []byte(rand.Text())
-		err = writeFile(name, key)
+		err = durable.Replace(name, key)
 	}
 	return string(key), err
 }
@@ -92,7 +94,7 @@ func (h *home) certify() error {
 		return err
 	}
 	write := func(name, kind string, der []byte) error {
-		return writeFile(h.path(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
+		return durable.Replace(h.path(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
 	}
 	err := errors.Join(write(keyFile, "PRIVATE KEY", keyDER), write(certificateFile, "CERTIFICATE", leafDER))
 	if err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/api/objects"
 	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
 	"github.com/spike-ha/spike-ha/internal/process"
 	"github.com/spike-ha/spike-ha/secret"
@@ -161,7 +162,7 @@ func (s *Supervisor) registerObjects(ctx context.Context) error {
 			return err
 		}
 	}
-	return writeFile(s.home.path(registeredFile), nil)
+	return durable.Replace(s.home.path(registeredFile), nil)
 }
 
 // updateStore writes the current endpoint and authority into the secret of a store. It keeps the

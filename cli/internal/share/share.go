@@ -6,11 +6,12 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
+
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // Share is one recovery share. Its JSON form is a request to restore.
@@ -48,16 +49,12 @@ func Write(dir string, id int, shard *[32]byte, anew bool) (name string, err err
 	}
 	defer clear(shard[:])
 	name = filepath.Join(dir, fmt.Sprintf("spike.recovery.%d.txt", id))
-	flags := os.O_CREATE | os.O_WRONLY | os.O_EXCL
+	line := fmt.Appendf(nil, "spike:%d:%x", id, shard[:])
+	defer clear(line)
 	if anew {
-		flags = os.O_CREATE | os.O_WRONLY | os.O_TRUNC
+		return name, durable.Replace(name, line)
 	}
-	file, err := os.OpenFile(name, flags, 0o600)
-	if err != nil {
-		return "", err
-	}
-	_, err = fmt.Fprintf(file, "spike:%d:%s", id, hex.EncodeToString(shard[:]))
-	return name, errors.Join(err, file.Sync(), file.Close())
+	return name, durable.Create(name, line)
 }
 
 // Files returns the files of shares in dir. If dir does not exist, there are none.

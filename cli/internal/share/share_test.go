@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
 )
 
 func TestWrittenSharesAreRead(t *testing.T) {
@@ -58,4 +60,15 @@ func FuzzParse(f *testing.F) {
 			t.Fatalf("%q is taken for a share", text)
 		}
 	})
+}
+
+// A share may be the last copy of a key. One that is written anew replaces the previous one only
+// when it is on the disk.
+func TestWrittenSharesAreDurable(t *testing.T) {
+	t.Parallel()
+	for file, anew := range map[string]bool{"spike.recovery.1.txt": false, ".new-*": true} {
+		durabletest.Check(t, func(dir string) func() error {
+			return func() error { _, err := Write(dir, 1, &[32]byte{1}, anew); return err }
+		}, file, ".")
+	}
 }

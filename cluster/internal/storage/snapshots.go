@@ -16,6 +16,8 @@ import (
 
 	hclog "github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // Snapshots keeps Raft's snapshots with the library's store. The library has a checksum for the
@@ -56,7 +58,7 @@ func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, con
 		return nil, err
 	}
 	dir := filepath.Join(s.dir, sink.ID()+unfinished)
-	if err := WriteFile(filepath.Join(dir, sumFile), snapshotSum(&raft.SnapshotMeta{
+	if err := durable.Replace(filepath.Join(dir, sumFile), snapshotSum(&raft.SnapshotMeta{
 		Version: version, ID: sink.ID(), Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
 	})); err != nil {
 		return nil, errors.Join(fmt.Errorf("create a snapshot: %w", err), sink.Cancel())
