@@ -53,7 +53,8 @@ func build(t *testing.T) (before, now string) {
 		}
 	}
 	shell(".", "./build-previous", before)
-	shell("../..", "go", "build", "-trimpath", "-o", now+"/", "./cmd/...")
+	// With the settings of build-previous and "make build", so that the libraries are compiled once.
+	shell("../..", "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", now+"/", "./cmd/...")
 	return before, now
 }
 
