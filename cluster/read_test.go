@@ -92,6 +92,13 @@ func TestReadIndexOfADamagedLogStopsThePeer(t *testing.T) {
 	}
 }
 
+func TestReadIndexNeedsRaft(t *testing.T) {
+	t.Parallel()
+	if _, err := peerWithLog(t, nil).reads.round.do(t.Context()); !errors.Is(err, ErrNotReady) {
+		t.Errorf("a round before the cluster has formed: %v", err)
+	}
+}
+
 func TestReadIndexMustBeApplied(t *testing.T) {
 	t.Parallel()
 	n := peerWithLog(t, nil)

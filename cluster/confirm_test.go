@@ -1,0 +1,294 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+)
+
+// read starts a read at n1. The outcome has the read index.
+func (s *scripted) read() <-chan itemOutcome {
+	return started(func() (Result, error) {
+		index, err := s.WaitRead(s.t.Context())
+		if applied := s.Applied(); err == nil && applied < index {
+			s.t.Errorf("the read began at index %d, before %d was applied", applied, index)
+		}
+		return Result{Index: index}, err
+	})
+}
+
+// round starts one round of the leader. Unlike a read, it is not retried.
+func (s *scripted) round() <-chan itemOutcome {
+	return started(func() (Result, error) {
+		index, err := s.reads.round.do(s.t.Context())
+		return Result{Index: index}, err
+	})
+}
+
+func (s *scripted) wantIndex(read <-chan itemOutcome, want uint64) {
+	s.t.Helper()
+	if got := <-read; got.err != nil || got.result.Index != want {
+		s.t.Fatalf("the read index is %d (%v), want %d", got.result.Index, got.err, want)
+	}
+}
+
+// delay lets a played peer take its time. It ends early when n1 stops.
+func (s *scripted) delay(d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-s.ctx.Done():
+	}
+}
+
+// The leader of five voters needs two others in its term, whatever the rest does. It does not wait
+// for an answer that cannot change the outcome.
+func TestReadIndexNeedsAMajority(t *testing.T) {
+	others := []string{"n2", "n3", "n4", "n5"}
+	script(t, others, func(t *testing.T, s *scripted) {
+		s.lead()
+		// The voters agree (y), agree after a while (w), are in a later term (n), refuse (r), or
+		// agree after the round has ended (-). The leader remembers slow voters from row to row.
+		for _, voters := range []string{
+			"yyyy", "yynn", "nnyy", "yy--", "--yy", "ryry", "wnw-", "-wyn", "yyrr",
+			"ynnn", "rrry", "nyrn", "y---", "nw-r", "nnn-", "----", "yyyy",
+		} {
+			s.onQuestion.set(func(id string, _ ask.Question) ask.Answer {
+				switch voters[slices.Index(others, id)] {
+				case 'w':
+					s.delay(s.roundTimeout() / 2)
+				case '-':
+					s.delay(2 * s.roundTimeout())
+				case 'n':
+					return ask.Answer{Term: s.term() + 1}
+				case 'r':
+					return ask.Answer{Term: s.term(), Refusal: ask.Foreign}
+				}
+				return ask.Answer{Term: s.term()}
+			})
+			count := map[rune]int{}
+			for _, v := range voters {
+				count[v]++
+			}
+			round := s.round()
+			if count['w']+count['-'] == 0 && len(round) == 0 {
+				t.Errorf("%s: the round waits, although all voters answer at once", voters)
+			}
+			pass(s.roundTimeout() * 3 / 4)
+			if count['n']+count['r'] > 2 && len(round) == 0 {
+				t.Errorf("%s: the round waits, although it cannot succeed", voters)
+			}
+			want := errNoMajority
+			if count['y']+count['w'] >= 2 {
+				want = nil
+			}
+			if got := <-round; !errors.Is(got.err, want) {
+				t.Errorf("%s: %v, want %v", voters, got.err, want)
+			}
+			pass(3 * s.roundTimeout()) // the late answers arrive
+		}
+	})
+}
+
+// A voter that is down delays one read, and not every second one.
+func TestReadIndexAvoidsAFailedVoter(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scripted) {
+		s.lead()
+		for _, failed := range []struct {
+			id    string
+			delay time.Duration
+		}{{"n2", 2 * s.roundTimeout()}, {"n3", 0}} {
+			var asked shared[int]
+			s.onQuestion.set(func(id string, _ ask.Question) ask.Answer {
+				if id != failed.id {
+					return ask.Answer{Term: s.term()}
+				}
+				asked.update(func(n int) int { return n + 1 })
+				s.delay(failed.delay)
+				return ask.Answer{Refusal: ask.NotReady}
+			})
+			for range 20 {
+				s.wantIndex(s.read(), 0)
+			}
+			if asked.get() > 1 {
+				t.Errorf("%s was asked %d times", failed.id, asked.get())
+			}
+			pass(3 * s.roundTimeout())
+		}
+	})
+}
+
+// The previous leader may have acknowledged a command that the new one does not know as committed.
+func TestReadIndexWaitsForACommitOfTheTerm(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scripted) {
+		for range 2 { // the first time, n1 knows of no committed entry at all
+			s.follow("n2")
+			acknowledged := s.store()
+			release := s.holdFollowers()
+			s.lead()
+			if got := <-s.read(); !errors.Is(got.err, ErrNotReady) {
+				t.Fatalf("before the commit, the read index is %d (%v)", got.result.Index, got.err)
+			}
+			read := s.read()
+			release()
+			s.wantIndex(read, acknowledged)
+		}
+		must(t, s.Err())
+	})
+}
+
+// A round counts only when the peer leads in the same term from its beginning to its end.
+func TestReadIndexOfADeposedLeaderIsRefused(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scripted) {
+		for _, leadsAgain := range []bool{true, false} {
+			s.follow("n2")
+			s.lead()
+			term, deposed := s.term(), make(chan struct{})
+			s.onQuestion.set(func(string, ask.Question) ask.Answer {
+				<-deposed
+				return ask.Answer{Term: term}
+			})
+			round := s.round()
+			s.follow("n2")
+			if leadsAgain {
+				s.lead()
+			}
+			close(deposed)
+			if got := <-round; !errors.Is(got.err, ErrNoLeader) {
+				t.Errorf("leads again: %v; the round ends with %v", leadsAgain, got.err)
+			}
+		}
+		if got := <-s.round(); !errors.Is(got.err, ErrNoLeader) {
+			t.Errorf("a round at a follower ends with %v", got.err)
+		}
+	})
+}
+
+// The leader reads its log in the first round of a term, and to find the last command.
+func TestReadIndexOfADamagedLeaderIsRefused(t *testing.T) {
+	for _, isFirst := range []bool{true, false} {
+		t.Run(fmt.Sprint("first=", isFirst), func(t *testing.T) {
+			script(t, nil, func(t *testing.T, s *scripted) {
+				s.lead()
+				if !isFirst {
+					s.wantIndex(s.read(), 0)
+					must(t, s.raft.Load().Barrier(0).Error())
+				}
+				damage := errors.New("damaged")
+				s.readLogFrom(unreadableLog{get: func() error { return damage }})
+				if got := <-s.read(); !errors.Is(got.err, ErrNotReady) || !errors.Is(s.Err(), damage) {
+					t.Errorf("the read ends with %v, and the peer with %v", got.err, s.Err())
+				}
+			})
+		})
+	}
+}
+
+// A follower reads only with an index from its leader, and only after it has applied that index.
+func TestReadIndexAtAFollower(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scripted) {
+		answer := func(a ask.Answer) { s.onQuestion.set(func(string, ask.Question) ask.Answer { return a }) }
+		refused := func(why string, want error) {
+			t.Helper()
+			if got := <-s.read(); !errors.Is(got.err, want) {
+				t.Errorf("%s: %v, want %v", why, got.err, want)
+			}
+		}
+		// The time is odd, so that it does not end just when a retry begins.
+		s.cfg.Timing.Patience = 100*time.Millisecond + time.Microsecond
+		refused("no leader", ErrNoLeader)
+		s.follow("n2")
+		index := s.store()
+		answer(ask.Answer{Refusal: ask.NotLeader})
+		refused("the leader was deposed", ErrNoLeader)
+		answer(ask.Answer{Refusal: ask.NoMajority})
+		refused("the leader has no majority", ErrNotReady)
+
+		read := s.read()
+		answer(ask.Answer{Index: index})
+		pass(s.cfg.Timing.Patience / 2)
+		s.replicate(index)
+		s.wantIndex(read, index)
+
+		answer(ask.Answer{Index: s.store()})
+		refused("the index is not applied", ErrNotReady)
+		read = s.read()
+		s.stop()
+		if got := <-read; !errors.Is(got.err, ErrStopped) || errors.Is(got.err, ErrNotReady) {
+			t.Errorf("the peer has stopped: %v", got.err)
+		}
+	})
+}
+
+// A follower waits longer for a leader that is far away. It does not for one that is frozen.
+func TestReadIndexOfASlowLeader(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scripted) {
+		timeout := s.roundTimeout()
+		answerAfter := func(d time.Duration) {
+			s.onQuestion.set(func(id string, _ ask.Question) ask.Answer {
+				if id == "n2" {
+					s.delay(d)
+				}
+				return ask.Answer{}
+			})
+		}
+		s.follow("n2")
+		answerAfter(timeout * 3 / 2)
+		read := s.read()
+		pass(timeout * 3 / 4)
+		s.replicate(0) // the leader is alive
+		s.wantIndex(read, 0)
+		s.wantIndex(s.read(), 0)
+
+		answerAfter(0) // the leader is near again
+		s.wantIndex(s.read(), 0)
+		answerAfter(time.Hour)
+		read = s.read()
+		pass(timeout * 5 / 4) // the second question is in flight
+		s.follow("n3")
+		pass(timeout)
+		if len(read) == 0 {
+			t.Error("the read still waits for the frozen leader")
+		}
+		s.wantIndex(read, 0)
+	})
+}
+
+// A barrier tells a lagging follower the commit index. Reads must not fill the log with barriers.
+func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scripted) {
+		s.lead()
+		index := (<-s.propose("a")).result.Index
+		wantBarriers := func(when string, applied, want uint64) {
+			t.Helper()
+			before := s.lastIndex()
+			for range 3 {
+				if a := s.answerQuestion("n2", ask.Question{Kind: ask.Index, Incarnation: 1, Applied: applied}); a != (ask.Answer{Index: index}) {
+					t.Fatalf("%s: the answer is %+v, want the index %d", when, a, index)
+				}
+				synctest.Wait()
+			}
+			if got := s.lastIndex() - before; got != want {
+				t.Errorf("%s: %d barriers for three questions, want %d", when, got, want)
+			}
+		}
+		wantBarriers("the follower does not lag", index, 0)
+		wantBarriers("the leader is idle", 0, 3)
+
+		hold := make(chan struct{})
+		defer close(hold)
+		s.journal.mu.Lock()
+		s.journal.hold = hold
+		s.journal.mu.Unlock()
+		release := s.holdFollowers()
+		s.propose("b")
+		wantBarriers("an entry is in flight", 0, 0)
+		release()
+		index = s.lastIndex()
+		wantBarriers("the first barrier waits for the state machine", 0, 1)
+	})
+}
