@@ -176,19 +176,9 @@ func (r *reads) confirm(ctx context.Context) (uint64, error) {
 	if ra.State() != raft.Leader {
 		return 0, ErrNoLeader
 	}
-	commit := ra.CommitIndex()
-	if r.ready.Load() != term {
-		// All entries after the leader's first entry of its term are of that term too. So this
-		// check is needed once in a term.
-		var l raft.Log
-		err := n.data.Cache.GetLog(commit, &l)
-		if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
-			n.fail(err)
-		}
-		if err != nil || l.Term != term {
-			return 0, fmt.Errorf("%w: the leader has not committed in its term %d yet", ErrNotReady, term)
-		}
-		r.ready.Store(term)
+	commit, err := r.commitOfTerm(term, ra.CommitIndex)
+	if err != nil {
+		return 0, err
 	}
 	if err := r.poll(ctx, ra, term); err != nil {
 		return 0, err
@@ -202,6 +192,30 @@ func (r *reads) confirm(ctx context.Context) (uint64, error) {
 		return 0, ErrNoLeader
 	}
 	return index, nil
+}
+
+// commitOfTerm returns the leader's commit index, once the leader has committed an entry of term.
+//
+// All entries after the leader's first entry of its term are of that term too. So the log is read
+// once in a term.
+func (r *reads) commitOfTerm(term uint64, commitIndex func() uint64) (uint64, error) {
+	// The order matters, because rounds overlap. Another round's check does not cover a commit index
+	// that was taken before that check.
+	isReady := r.ready.Load() == term
+	commit := commitIndex()
+	if isReady {
+		return commit, nil
+	}
+	var l raft.Log
+	err := r.n.data.Cache.GetLog(commit, &l)
+	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
+		r.n.fail(err)
+	}
+	if err != nil || l.Term != term {
+		return 0, fmt.Errorf("%w: the leader has not committed in its term %d yet", ErrNotReady, term)
+	}
+	r.ready.Store(term)
+	return commit, nil
 }
 
 // spare is the time after which a round asks the voters that it has spared.

@@ -63,6 +63,23 @@ func TestReadIndexIsTheLastCommand(t *testing.T) {
 	})
 }
 
+// A new leader commits its first entry while a round pauses, and an overlapping round sees that.
+// The paused round still has a commit index that may lack acknowledged commands.
+func TestReadIndexIsNotOfAPreviousTerm(t *testing.T) {
+	t.Parallel()
+	log := raft.NewInmemStore()
+	must(t, log.StoreLogs([]*raft.Log{{Index: 1, Term: 1}, {Index: 2, Term: 1}, {Index: 3, Term: 2}}))
+	r := peerWithLog(t, log).reads
+	got, err := r.commitOfTerm(2, func() uint64 {
+		_, err := r.commitOfTerm(2, func() uint64 { return 3 })
+		must(t, err)
+		return 1
+	})
+	if !errors.Is(err, ErrNotReady) {
+		t.Errorf("the paused round continues with the commit index %d (%v)", got, err)
+	}
+}
+
 // unreadableLog answers every read with the error of get.
 type unreadableLog struct {
 	raft.LogStore
