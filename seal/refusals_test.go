@@ -78,6 +78,29 @@ func TestInitialiseWithKeepersOfAnotherCluster(t *testing.T) {
 	w.peer(t) // must succeed
 }
 
+// With a threshold of 1, each Keeper has the whole root key. Beyond one Keeper, the operator has to
+// allow that.
+func TestThresholdOfOneNeedsConsent(t *testing.T) {
+	t.Parallel()
+	for n, want := range map[int]error{1: nil, 2: seal.ErrShareSet, 3: seal.ErrShareSet} {
+		s := seal.New(seal.Config{Logger: quiet})
+		defer s.Lock()
+		err := s.Initialise(t.Context(), newLedger(), seal.Split{Keepers: newKeepers(n).all(), Shares: n, Threshold: 1})
+		if !errors.Is(err, want) {
+			t.Errorf("%d shares: %v", n, err)
+		}
+	}
+}
+
+func TestWhatIsNoRecordHasNoEpoch(t *testing.T) {
+	t.Parallel()
+	for _, b := range [][]byte{nil, {1}, make([]byte, seal.Overhead)} {
+		if epoch := seal.RecordEpoch(b); epoch != nil {
+			t.Errorf("%x has the epoch %x", b, epoch)
+		}
+	}
+}
+
 func TestImpossibleShareSets(t *testing.T) {
 	t.Parallel()
 	sized := func(n int) seal.ShareSet {

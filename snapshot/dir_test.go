@@ -107,6 +107,25 @@ func TestDirectoryHasOneWinner(t *testing.T) {
 	}
 }
 
+// Create reports success only for an object that is there. The log behind it is deleted later.
+func TestDirectoryThatTakesNoFile(t *testing.T) {
+	t.Parallel()
+	root := t.TempDir()
+	for dir, meanwhile := range map[string]func() error{
+		"/proc": nil, // refuses new files, even from root
+		root:    func() error { return os.RemoveAll(root) },
+	} {
+		d, err := snapshot.NewDirectory(dir)
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = d.Create(ctx, "object", 1, &overtaken{strings.NewReader("x"), meanwhile})
+		if !errors.Is(err, snapshot.ErrUnavailable) && !errors.Is(err, snapshot.ErrForbidden) {
+			t.Errorf("%s: %v", dir, err)
+		}
+	}
+}
+
 // overtaken calls by before the first read.
 type overtaken struct {
 	*strings.Reader

@@ -27,7 +27,6 @@ type Item struct {
 	Incarnation uint64
 	First, Last uint64
 	Term        uint64 // only for a snapshot
-	Sum         string // keyring: first 8 digits of its hash
 	Peer        string // audit log: peer that wrote the log
 	Attempt     uint8  // number of earlier names whose objects were not that of the cluster
 }
@@ -68,7 +67,7 @@ func ParseName(name string) (e Item, ok bool) {
 		e.Kind, e.First, e.Last = Segment, number(m[8]), number(m[9])
 		ok = ok && e.First > 0 && e.First <= e.Last
 	case m[10] != "":
-		e.Kind, e.Last, e.Sum = Keyring, number(m[11]), m[12]
+		e.Kind, e.Last = Keyring, number(m[11])
 	default:
 		e.Kind, e.Peer, e.First, e.Last = Audit, m[14], number(m[15]), number(m[16])
 		ok = ok && e.First > 0 && e.First <= e.Last

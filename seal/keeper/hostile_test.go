@@ -62,6 +62,15 @@ func TestClientOfALyingKeeper(t *testing.T) {
 	}
 }
 
+func TestClockOfAnotherKeeper(t *testing.T) {
+	t.Parallel()
+	a := authority(t, "spike.ist")
+	c := client(t, serve(t, a, "other", keeper.ServerOptions{}), "k", issued(t, a, "/spike/nexus/n", time.Hour))
+	if at, err := c.Clock(t.Context()); err == nil {
+		t.Errorf("it shows %s", at)
+	}
+}
+
 // A Keeper limits the size and the rate of a peer's requests.
 func TestLimitsOfRequests(t *testing.T) {
 	t.Parallel()
