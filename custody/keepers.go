@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -58,6 +59,15 @@ type look struct {
 	sealed  bool // this peer had no keys, so no Keeper could prove its share
 	reports []seal.KeeperReport
 	err     error
+
+	interviewed sync.Once
+	interviews  []interview // one for each report; see keepers.interviews
+}
+
+// interview is what a Keeper says about itself.
+type interview struct {
+	said keeper.Status
+	err  error
 }
 
 // good returns the number of Keepers that have proved their share. While this peer is sealed, it
@@ -89,7 +99,7 @@ func (k *keepers) isCurrent(l *look) bool {
 }
 
 // lookSince returns a check that began at or after since. It may be the last check, the one in
-// progress, or a new one.
+// progress, or a new one. A check that a rekey or a seal has overtaken is repeated.
 func (k *keepers) lookSince(ctx context.Context, since time.Time) (*look, error) {
 	for {
 		k.mu.Lock()
@@ -106,7 +116,7 @@ func (k *keepers) lookSince(ctx context.Context, since time.Time) (*look, error)
 		k.mu.Unlock()
 		select {
 		case <-l.done:
-			if !l.began.Before(since) {
+			if !l.began.Before(since) && (l.err != nil || k.isCurrent(l)) {
 				return l, l.err
 			}
 		case <-ctx.Done():
@@ -139,7 +149,7 @@ func (k *keepers) publish(l *look) {
 			k.contact[r.Name] = k.now()
 		}
 	}
-	if l.err == nil {
+	if k.isCurrent(l) { // after a rekey, good Keepers refuse to prove the previous set
 		k.noteFew(l)
 	}
 	if k.last == nil || !l.began.Before(k.last.began) {
@@ -286,22 +296,9 @@ func (c *Custody) Keepers(ctx context.Context, prove bool) (answer client.Keeper
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
-	known := make(map[string]Keeper, len(c.keepers.list))
-	for _, k := range c.keepers.list {
-		known[k.Name()] = k
+	for i, in := range c.keepers.interviews(l) {
+		answer.Keepers[i] = in.info(c.keepers.status(l, l.reports[i]))
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
-	defer cancel()
-	var wait sync.WaitGroup
-	for i, r := range l.reports {
-		wait.Go(func() {
-			answer.Keepers[i] = client.KeeperInfo{KeeperStatus: c.keepers.status(l, r), Holds: []client.KeeperSlot{}, Askers: []client.KeeperAsker{}}
-			if k := known[r.Name]; k != nil && r.Health != seal.Unreachable {
-				interview(ctx, k, &answer.Keepers[i])
-			}
-		})
-	}
-	wait.Wait()
 	return answer, nil
 }
 
@@ -309,18 +306,39 @@ func errSealedProof() error {
 	return secret.Errorf(secret.CodeSealed, "only an unsealed peer can tell a right proof from a wrong one, and this one has no keys: ask another")
 }
 
-// interview adds the status that the Keeper reports to info.
-func interview(ctx context.Context, k Keeper, info *client.KeeperInfo) {
-	said, err := k.Status(ctx)
-	if err != nil {
-		info.Silence = err.Error()
-		return
+// interviews asks the Keepers that answered a check for their status. It asks once for each check,
+// so that many callers cause no more requests than one.
+func (k *keepers) interviews(l *look) []interview {
+	l.interviewed.Do(func() {
+		ctx, cancel := context.WithTimeout(k.life, lookTimeout)
+		defer cancel()
+		l.interviews = make([]interview, len(l.reports))
+		var wait sync.WaitGroup
+		for i, r := range l.reports {
+			at := slices.IndexFunc(k.list, func(known Keeper) bool { return known.Name() == r.Name })
+			if at >= 0 && r.Health != seal.Unreachable {
+				wait.Go(func() { l.interviews[i].said, l.interviews[i].err = k.list[at].Status(ctx) })
+			}
+		}
+		wait.Wait()
+	})
+	return l.interviews
+}
+
+// info joins what a Keeper has said with the result of its check.
+func (in interview) info(status client.KeeperStatus) client.KeeperInfo {
+	info := client.KeeperInfo{KeeperStatus: status, Version: in.said.Version, Holds: []client.KeeperSlot{}, Askers: []client.KeeperAsker{}}
+	if in.err != nil {
+		info.Silence = in.err.Error()
 	}
-	info.Version, info.Started = said.Version, &said.Started
-	for _, s := range said.Slots {
+	if !in.said.Started.IsZero() {
+		info.Started = &in.said.Started
+	}
+	for _, s := range in.said.Slots {
 		info.Holds = append(info.Holds, client.KeeperSlot{Set: hex.EncodeToString(s.Set[:]), Index: s.Index, Current: s.Current})
 	}
-	for _, a := range said.Askers {
+	for _, a := range in.said.Askers {
 		info.Askers = append(info.Askers, client.KeeperAsker(a))
 	}
+	return info
 }

@@ -50,9 +50,15 @@ type world struct {
 	roster   atomic.Pointer[keeper.Roster] // current members, set by the test
 	ahead    atomic.Int64                  // nanoseconds by which the test has advanced the clock
 	noRefill atomic.Bool                   // the Keepers take no shares
+	frozen   atomic.Pointer[time.Time]     // if set, the time that the clock always shows
 }
 
-func (w *world) now() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) }
+func (w *world) now() time.Time {
+	if at := w.frozen.Load(); at != nil {
+		return *at
+	}
+	return time.Now().Add(time.Duration(w.ahead.Load()))
+}
 
 func newWorld(t *testing.T) *world {
 	w := &world{log: &log{machine: fsm.New(fsm.Options{})}}
@@ -242,6 +248,10 @@ type memory struct {
 	name  string
 	down  atomic.Bool // the Keeper neither gives nor proves its share
 
+	// beforeProof, if set, runs once, when the Keeper is asked for a proof.
+	beforeProof atomic.Pointer[func()]
+	statuses    atomic.Int64 // number of calls of Status
+
 	mu     sync.Mutex // guards the fields below
 	shares map[seal.Slot][]byte
 	roster keeper.Roster
@@ -302,6 +312,9 @@ func (m *memory) Settle(_ context.Context, _ seal.ClusterRef, set [16]byte, _ ui
 }
 
 func (m *memory) Prove(ctx context.Context, slot seal.Slot, nonce [32]byte) ([32]byte, error) {
+	if before := m.beforeProof.Swap(nil); before != nil {
+		(*before)()
+	}
 	share, err := m.Fetch(ctx, slot)
 	if err != nil {
 		return [32]byte{}, err
@@ -318,4 +331,7 @@ func (m *memory) Holds(context.Context) (slots []seal.Slot, err error) {
 	return slots, nil
 }
 
-func (m *memory) Status(context.Context) (keeper.Status, error) { return keeper.Status{}, nil }
+func (m *memory) Status(context.Context) (keeper.Status, error) {
+	m.statuses.Add(1)
+	return keeper.Status{Version: "test"}, nil
+}

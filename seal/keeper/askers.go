@@ -27,10 +27,13 @@ var (
 	// that checks the Keepers still learns that one is empty, even if other peers with its identity
 	// ask often.
 	shareLimit = pace{10, 1}
-	// clientLimit is the part of requestLimit that one Client uses. Five peers with one shared
-	// identity stay within the limit together. The burst leaves room for requests that arrive late.
-	clientLimit = pace{requestLimit.burst/5 - connectionsPerClient, requestLimit.rate / 5}
+	// clientLimit is the part of requestLimit that one Client uses. Requests in flight can be delayed,
+	// and then arrive together with the next burst. So the burst is smaller by their number.
+	clientLimit = pace{requestLimit.burst/sharingPeers - connectionsPerClient, requestLimit.rate / sharingPeers}
 )
+
+// sharingPeers is the number of peers that can share one identity and stay within requestLimit.
+const sharingPeers = 5
 
 func (p pace) limiter() *rate.Limiter { return rate.NewLimiter(p.rate, p.burst) }
 

@@ -39,9 +39,9 @@ type ClientOptions struct {
 
 // Client reaches one Keeper. It implements seal.Keeper.
 //
-// A Client stays within the Keeper's limit for requests: calls that come faster wait in line.
-// Otherwise a script that checks the Keepers in a loop would make them refuse this peer. The peer
-// would then report them as unreachable, and could not refill them.
+// A Client stays within the Keeper's limit for requests: calls that come faster wait in line, or
+// fail if their deadline is too near. Without that, a script that checks the Keepers in a loop
+// would make them refuse this peer. The peer would report them as unreachable, and not refill them.
 type Client struct {
 	name   string
 	base   string
@@ -222,7 +222,9 @@ func (c *Client) post(ctx context.Context, route string, body []byte, out any) e
 	})
 }
 
-// wait returns when the next request may be sent to route. It returns ErrThrottled at once if the
+var errLine = errors.New("keeper: this peer has too many requests that wait for the Keeper; ask again in a moment")
+
+// wait returns when the next request may be sent to route. It returns errLine at once if the
 // line is too long for the deadline of ctx.
 func (c *Client) wait(ctx context.Context, route string) error {
 	switch err := c.lines[route].Wait(ctx); {
@@ -231,7 +233,7 @@ func (c *Client) wait(ctx context.Context, route string) error {
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("keeper: %s: %w", c.name, err)
 	default:
-		return seal.ErrThrottled
+		return errLine
 	}
 }
 

@@ -14,7 +14,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
@@ -55,7 +54,7 @@ func TestCallsWaitInLinesByRoute(t *testing.T) {
 		t.Fatal(err)
 	}
 	k.Reader, k.closed = strings.NewReader("{}"), false
-	if _, err := c.Holds(ctx); !errors.Is(err, seal.ErrThrottled) || k.closed {
+	if _, err := c.Holds(ctx); !errors.Is(err, errLine) || k.closed {
 		t.Errorf("beyond the limit: %v, sent %t", err, k.closed)
 	}
 	if _, err := c.Status(ctx); err != nil {
