@@ -150,7 +150,7 @@ func recoveryDir(c *cli.Context) (string, error) {
 		dir = filepath.Join(home, ".spike", "recover")
 	}
 	plain, _ := share.Files(dir)
-	encrypted, _ := filepath.Glob(filepath.Join(dir, "spike-ha-recovery-*.age"))
+	encrypted, _ := fs.Glob(os.DirFS(dir), "spike-ha-recovery-*.age")
 	if len(plain)+len(encrypted) > 0 {
 		return "", usage("%s holds recovery files already; move them away first", dir)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
 // direction is a method of the client that encrypts or decrypts a stream.
@@ -130,6 +131,9 @@ func streamOutput(c *cli.Context) (out io.Writer, keep func(error) error, err er
 		}
 		if err == nil {
 			err = local(os.Rename(file.Name(), name))
+		}
+		if err == nil {
+			err = local(durable.SyncDir(filepath.Dir(name)))
 		}
 		if err != nil {
 			os.Remove(file.Name())

@@ -20,7 +20,7 @@ func objectPolicyCommand() *cli.Command {
 	const forms = `an access key id, spiffe://DOMAIN/PATH, arn:aws:iam::TENANT:root or "*"`
 	bucket := &cli.StringFlag{Name: "bucket", Usage: "`BUCKET` that the policy is for"}
 	return &cli.Command{Name: "policy", Usage: "write and test bucket policies, offline", Subcommands: []*cli.Command{
-		{Name: "make", Usage: "print a usual policy", ArgsUsage: "read-only|upload-only|share", Action: makeObjectPolicy,
+		{Name: "make", Usage: "print a policy for a common case", ArgsUsage: "read-only|upload-only|share", Action: makeObjectPolicy,
 			Description: "read-only reads and lists. upload-only writes. share reads, lists, writes and deletes.",
 			Flags: []cli.Flag{bucket,
 				&cli.StringSliceFlag{Name: "to", Usage: "`PRINCIPAL` that gets the rights: " + forms},
@@ -32,7 +32,7 @@ func objectPolicyCommand() *cli.Command {
 				&cli.StringFlag{Name: "action", Usage: "`ACTION`, such as s3:GetObject"},
 				&cli.StringFlag{Name: "resource", Usage: "`BUCKET/KEY`, or a bucket"},
 				&cli.GenericFlag{Name: "value", Value: conditionValues{}, Usage: "`KEY=VALUE` for conditions; may be repeated"}}},
-		{Name: "check", Usage: "tell whether a policy is valid, and what other stores would not understand",
+		{Name: "check", Usage: "tell whether a policy is valid, and which parts other S3 services do not support",
 			ArgsUsage: "FILE", Flags: []cli.Flag{bucket}, Action: checkObjectPolicy},
 	}}
 }

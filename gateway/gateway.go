@@ -8,7 +8,6 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
@@ -28,6 +27,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/secrets"
 	"github.com/spike-ha/spike-ha/gateway/worker"
 	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/internal/logs"
 )
 
@@ -72,7 +72,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	if g.secrets, err = secrets.Open(ctx, nexus, c.Prefix, g.log); err != nil {
 		return err
 	}
-	if err := os.MkdirAll(c.DataDir, 0o700); err != nil {
+	if err := durable.MkdirAll(c.DataDir); err != nil {
 		return err
 	}
 	// The audit log locks the directory, so it comes before the catalogue.

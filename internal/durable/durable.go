@@ -6,6 +6,7 @@ package durable
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -59,7 +60,7 @@ func Remove(name string) error {
 }
 
 // MkdirAll creates a directory and its missing parents. A durable file is lost with a directory
-// that is not durable itself.
+// that is not durable itself. MkdirAll assumes that the directories that exist are durable.
 func MkdirAll(dir string) error {
 	dir = filepath.Clean(dir)
 	parent := filepath.Dir(dir)
@@ -82,8 +83,11 @@ func MkdirAll(dir string) error {
 // SyncDir makes the names in a directory durable.
 func SyncDir(dir string) error {
 	file, err := os.Open(dir)
-	if err != nil {
-		return err
+	if err == nil {
+		err = errors.Join(file.Sync(), file.Close())
 	}
-	return errors.Join(file.Sync(), file.Close())
+	if err != nil {
+		return fmt.Errorf("the names in %s could not be made durable; it must be readable, on a working disk: %w", dir, err)
+	}
+	return nil
 }

@@ -6,6 +6,8 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 	"path/filepath"
 	"regexp"
 	"strconv"
@@ -59,5 +61,9 @@ func Write(dir string, id int, shard *[32]byte, anew bool) (name string, err err
 
 // Files returns the files of shares in dir. If dir does not exist, there are none.
 func Files(dir string) ([]string, error) {
-	return filepath.Glob(filepath.Join(dir, "spike.recovery.*.txt"))
+	names, err := fs.Glob(os.DirFS(dir), "spike.recovery.*.txt") // dir itself is no pattern
+	for i, name := range names {
+		names[i] = filepath.Join(dir, name)
+	}
+	return names, err
 }

@@ -10,7 +10,10 @@ import (
 
 func TestWrittenSharesAreRead(t *testing.T) {
 	t.Parallel()
-	dir := t.TempDir()
+	dir := t.TempDir() + "/[no pattern]"
+	if err := os.Mkdir(dir, 0o700); err != nil {
+		t.Fatal(err)
+	}
 	for id := 1; id <= 3; id++ {
 		name, err := Write(dir, id, &[32]byte{0: byte(id), 31: 0xff}, false)
 		if err != nil {
