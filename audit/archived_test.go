@@ -296,7 +296,7 @@ func TestSpanEndsAtOrAfterItsName(t *testing.T) {
 	}
 }
 
-// The numbers of records can begin anew after a restore. So copies are ordered by incarnation first.
+// Record numbers can begin anew after a restore. So copies are ordered by incarnation first.
 func TestCopiesAreOrderedByIncarnation(t *testing.T) {
 	t.Parallel()
 	one := chained(audit.Record{})

@@ -21,7 +21,7 @@ type Result struct {
 // time share an entry.
 //
 // Propose waits for a leader until ctx ends (Timing.Patience when ctx has no deadline). The caller
-// must not change command afterwards: after ErrUnknownOutcome, it may still be on its way.
+// must not change command after it calls Propose: it may still be in flight after an error.
 //
 // Errors: ErrNoLeader, ErrNotReady, ErrOverloaded, ErrTooLarge and ErrStopped mean that the command
 // was certainly not proposed. ErrUnknownOutcome means that it may be applied now, later or never.

@@ -199,8 +199,8 @@ func (r *reads) confirm(ctx context.Context) (uint64, error) {
 // All entries after the leader's first entry of its term are of that term too. So the log is read
 // once in a term.
 func (r *reads) commitOfTerm(term uint64, commitIndex func() uint64) (uint64, error) {
-	// The order matters, because rounds overlap. Another round's check does not cover a commit index
-	// that was taken before that check.
+	// Load ready before the commit index, because rounds overlap. Another round's check does not
+	// cover a commit index that was taken before that check.
 	isReady := r.ready.Load() == term
 	commit := commitIndex()
 	if isReady {

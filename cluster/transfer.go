@@ -69,7 +69,7 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 // that is down, or that it does not contact yet after it was down. Meanwhile it would refuse all
 // proposals (hashicorp/raft#696).
 func (n *Node) successor(ctx context.Context, r *raft.Raft, candidates []raft.Server) (raft.Server, error) {
-	ctx, cancel := context.WithTimeout(ctx, transport.TakeOver)
+	ctx, cancel := context.WithTimeout(ctx, transport.TakeOverTimeout)
 	defer cancel()
 	term, last := r.CurrentTerm(), r.LastIndex()
 	found := make(chan raft.Server, len(candidates))

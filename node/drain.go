@@ -14,7 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// A drained peer has no clients and does not lead, but it still votes and replicates. Its
+// Draining takes clients and leadership from a peer, which still votes and replicates. Its
 // readiness fails at once. For Config.DrainGrace it still serves, and closes each connection
 // after its answer. So load balancers and clients have time to move to other peers. Then it
 // refuses requests with "ask another". A restart ends the drain.
@@ -50,7 +50,7 @@ func (n *Node) Retire(ctx context.Context) {
 	_, closed := n.Draining()
 	n.custody.Leaves()
 	n.Drain(true)
-	others := n.others()
+	others := n.servingPeers()
 	if len(others) == 0 {
 		n.custody.WarnOfLast(ctx)
 	}
@@ -80,7 +80,8 @@ type drainCall struct {
 
 // drainPeer asks the peer id to start or end draining.
 func (n *Node) drainPeer(ctx context.Context, id string, on bool) error {
-	return peers.Order(ctx, replicated{n.cluster}, id, callDrain, drainCall{on}, "a peer that is down needs no draining, and a restart ends it")
+	const ifDown = "a peer that is down needs no draining, and a restart ends it"
+	return peers.Order(ctx, replicated{n.cluster}, id, callDrain, drainCall{on}, ifDown)
 }
 
 // drainHere drains this peer, unless no other peer could serve. It hands leadership over before
@@ -90,7 +91,7 @@ func (n *Node) drainHere(ctx context.Context, call drainCall) (done struct{}, er
 		n.Drain(false)
 		return done, nil
 	}
-	others := n.others()
+	others := n.servingPeers()
 	if len(others) == 0 {
 		return done, &secret.Error{Code: secret.CodeConflict, Reason: "nobody_else_serves", Message: "no other peer has its keys and takes clients: none would serve in its place; nothing was changed"}
 	}
@@ -102,9 +103,9 @@ func (n *Node) drainHere(ctx context.Context, call drainCall) (done struct{}, er
 	return done, nil
 }
 
-// others returns the other members that have their keys and accept clients. Those that have
-// applied most come first.
-func (n *Node) others() []client.PeerStatus {
+// servingPeers asks the other members, and returns those that have their keys and accept clients.
+// Those that have applied most come first.
+func (n *Node) servingPeers() []client.PeerStatus {
 	members := slices.DeleteFunc(n.cluster.Status().Members, func(m cluster.Member) bool { return m.ID == n.cfg.ID })
 	list := slices.DeleteFunc(n.askPeers(members), func(p client.PeerStatus) bool { return !p.Reachable || p.Sealed || p.Draining })
 	slices.SortStableFunc(list, func(a, b client.PeerStatus) int { return cmp.Compare(b.AppliedIndex, a.AppliedIndex) })
@@ -142,7 +143,7 @@ func (n *Node) runDrain() {
 	for pause.For(n.ctx, drainPoll) {
 		if leaving, _ := n.Draining(); leaving && n.replica.Leads() {
 			ctx, cancel := n.step()
-			if list := n.others(); len(list) > 0 {
+			if list := n.servingPeers(); len(list) > 0 {
 				_ = n.handOver(ctx, list)
 			}
 			cancel()

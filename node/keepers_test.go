@@ -58,8 +58,8 @@ func TestKeepersAreProven(t *testing.T) {
 	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
 }
 
-// A script has the Keepers verified in a loop, more often than they answer one peer. They stay good,
-// and a Keeper that restarts meanwhile gets its share again.
+// A script has the Keepers verified in a loop, more often than they answer one peer. They stay
+// good, and a Keeper that restarts meanwhile gets its share again.
 func TestKeepersVerifiedInALoop(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})

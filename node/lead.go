@@ -103,7 +103,7 @@ func (n *Node) runHand() {
 			continue
 		}
 		ctx, cancel := n.step()
-		_ = n.handOver(ctx, n.others())
+		_ = n.handOver(ctx, n.servingPeers())
 		cancel()
 	}
 }

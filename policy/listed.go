@@ -7,11 +7,12 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// span is a range of names in the order of their bytes. An empty end means that there is none.
+// span is a range of names in the order of their bytes. It includes first, and excludes end. With
+// an empty end, it has no upper bound.
 type span struct{ first, end string }
 
-// Listed are the names that policies may let one caller list: ranges, ascending and apart. Only the
-// beginnings of patterns count, so Decide may still deny a name in them.
+// Listed are the names that policies may let one caller list: ascending ranges that do not overlap.
+// Only the beginnings of patterns count, so Decide may still deny a name in them.
 type Listed []span
 
 // Listed returns the names that policies may let caller list. It is empty if there are none.
@@ -22,8 +23,8 @@ func (s *Set) Listed(caller secret.Caller) Listed {
 	return s.rulesOf(caller.ID).listed()
 }
 
-// Next returns the first of the names, from a name on. ok is false if there is none. So a list
-// skips the names that no policy can match.
+// Next returns the first name in l that is not less than from. ok is false if there is none. So a
+// list skips the names that no policy can match.
 func (l Listed) Next(from string) (name string, ok bool) {
 	at, _ := slices.BinarySearchFunc(l, from, func(s span, from string) int {
 		if s.end != "" && s.end <= from {
@@ -75,13 +76,13 @@ func (c *Compiled) spans() []span {
 	case secret.Exact:
 		return []span{exact}
 	case secret.Prefix: // not its siblings, such as "a-b" for "a"
-		return []span{exact, below(text + "/")}
+		return []span{exact, withPrefix(text + "/")}
 	}
-	return []span{below(text)}
+	return []span{withPrefix(text)}
 }
 
-// below returns the range of the names that begin with text.
-func below(text string) span {
+// withPrefix returns the range of the names that begin with text.
+func withPrefix(text string) span {
 	for n := len(text); n > 0; n-- {
 		if last := text[n-1]; last < 0xff {
 			return span{text, text[:n-1] + string([]byte{last + 1})}

@@ -189,7 +189,7 @@ func (m *Machine) Restore(rc io.ReadCloser) error {
 	}
 	if err == nil {
 		// The store has checked every byte, so the data is not damaged.
-		if err = m.sm.Restore(rc); err != nil && !storage.Unreadable(err) {
+		if err = m.sm.Restore(rc); err != nil && !storage.IsUnreadable(err) {
 			err = fmt.Errorf("%w: %w", ErrRefusedSnapshot, err)
 		}
 	}

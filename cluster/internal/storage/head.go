@@ -13,8 +13,8 @@ import (
 //	uint64   index of the last command applied
 //	uint64   its term
 //
-// The library's own snapshot index may be the index of a barrier, which never reaches the state
-// machine. With the head, all peers count only commands.
+// Raft's own index of a snapshot may be the index of a barrier, which never reaches the state
+// machine. A peer takes its applied index from the head instead, so that it is that of a command.
 const (
 	headMagic  = "SPIKESNP"
 	headFormat = 1
@@ -33,7 +33,7 @@ func Head(index, term uint64) []byte {
 func ReadHead(r io.Reader) (index, term uint64, err error) {
 	var h [headSize]byte
 	_, err = io.ReadFull(r, h[:])
-	if Unreadable(err) {
+	if IsUnreadable(err) {
 		return 0, 0, err
 	}
 	if err != nil || string(h[:8]) != headMagic {

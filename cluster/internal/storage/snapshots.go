@@ -114,14 +114,14 @@ func (s *Snapshots) newest() (name string, err error) {
 // unless the system could not read a file at the moment. That may pass, so the operator is not told
 // to discard data.
 func (s *Snapshots) corrupt(name string, err error) error {
-	if Unreadable(err) {
+	if IsUnreadable(err) {
 		return fmt.Errorf("read snapshot %s: %w", name, err)
 	}
 	return fmt.Errorf("%w: %s: %w", ErrCorruptSnapshot, filepath.Join(s.dir, name), err)
 }
 
-// Unreadable reports whether the system could not read a file that exists.
-func Unreadable(err error) bool {
+// IsUnreadable reports whether the system could not read a file that exists.
+func IsUnreadable(err error) bool {
 	var path *fs.PathError
 	return errors.As(err, &path) && !errors.Is(err, fs.ErrNotExist)
 }

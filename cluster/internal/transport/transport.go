@@ -1,5 +1,5 @@
-// Package transport carries Raft's messages between peers. It differs from the library's transport
-// in three ways:
+// Package transport carries Raft's messages between peers. It treats them differently from the
+// library's transport in three ways:
 //
 //   - It answers heartbeats while the library's main loop is busy (internal/heartbeat).
 //   - It limits the size of a message with entries, for narrow links.
@@ -44,8 +44,8 @@ type Transport struct {
 
 // Options are the options of New.
 type Options struct {
-	Grace time.Duration // time for which heartbeats are answered without the main loop
-	Peek  func() (heartbeat.Peek, bool)
+	Grace time.Duration                 // time for which heartbeats are answered without the main loop
+	Peek  func() (heartbeat.Peek, bool) // reads the state of Raft that a heartbeat is answered from
 
 	Dir       string                         // directory for snapshots before Raft gets them
 	Begin     func() bool                    // counts a new goroutine; returns false when the peer stops
@@ -62,13 +62,13 @@ var errMute = errors.New("this leader's disk hangs; another peer should lead")
 func New(inner *raft.NetworkTransport, o Options) *Transport {
 	t := &Transport{Transport: heartbeat.New(inner, o.Grace, o.Peek)}
 	t.installs = &installs{Options: o, out: t.Loop(), done: t.Done()}
-	t.Run(t.pass)
+	t.Run(t.intercept)
 	return t
 }
 
-// pass sees every message except heartbeats. It takes over the snapshots, and leaves other messages
+// intercept sees every message except heartbeats. It takes over the snapshots, and leaves other messages
 // to the main loop.
-func (t *Transport) pass(rpc raft.RPC) (taken bool) {
+func (t *Transport) intercept(rpc raft.RPC) (taken bool) {
 	switch req := rpc.Command.(type) {
 	case *raft.InstallSnapshotRequest:
 		raise(&t.Commit, req.LastLogIndex)
@@ -173,7 +173,7 @@ func (t *Transport) Close() error {
 	return err
 }
 
-// TimeoutNow asks a peer to start an election at once, and waits at most TakeOver for the answer.
+// TimeoutNow asks a peer to start an election at once, and waits at most TakeOverTimeout for that.
 // The library would wait for ten seconds, and the leader can do nothing else meanwhile
 // (hashicorp/raft#696). A peer that gets the message later starts its election later, like any
 // other candidate.
@@ -181,7 +181,7 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args
 	answer := new(raft.TimeoutNowResponse)
 	done := make(chan error, 1)
 	go func() { done <- t.NetworkTransport.TimeoutNow(id, target, args, answer) }()
-	timer := time.NewTimer(TakeOver)
+	timer := time.NewTimer(TakeOverTimeout)
 	defer timer.Stop()
 	select {
 	case err := <-done:
@@ -192,9 +192,9 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args
 	}
 }
 
-// TakeOver limits two waits for the peer that should lead. The first lasts until the peer has the
-// whole log, and the second until it answers that it starts an election.
-const TakeOver = time.Second
+// TakeOverTimeout limits two waits for the peer that should lead. The first lasts until the peer
+// has the whole log, and the second until it answers that it starts an election.
+const TakeOverTimeout = time.Second
 
 // raise increases v to the value to. It never decreases v.
 func raise(v *atomic.Uint64, to uint64) {
