@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -280,7 +281,8 @@ func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
 		wantBarriers("the leader is idle", 0, 3)
 
 		hold := make(chan struct{})
-		defer close(hold)
+		apply := sync.OnceFunc(func() { close(hold) })
+		defer apply()
 		s.journal.mu.Lock()
 		s.journal.hold = hold
 		s.journal.mu.Unlock()
@@ -290,5 +292,14 @@ func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
 		release()
 		index = s.lastIndex()
 		wantBarriers("the first barrier waits for the state machine", 0, 1)
+
+		s.propose("c")
+		index = s.lastIndex()
+		wantBarriers("the first barrier still waits", 0, 0)
+		apply()
+		synctest.Wait()
+		if got := s.lastIndex() - index; got != 1 {
+			t.Errorf("%d barriers followed the one that left before the last command, want 1", got)
+		}
 	})
 }

@@ -156,7 +156,7 @@ func (l memberLog) CaughtUp(ctx context.Context, id string) error {
 		if time.Now().After(deadline) {
 			return behind(applied, commit)
 		}
-		n.reads.push() // an idle follower learns the commit index late
+		n.reads.push(commit) // an idle follower learns the commit index late
 		select {
 		case <-ctx.Done():
 			return behind(applied, commit)

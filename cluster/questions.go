@@ -42,7 +42,7 @@ func (n *Node) answerQuestion(from string, q ask.Question) ask.Answer {
 		return ask.Answer{Refusal: ask.NotReady}
 	}
 	if q.Applied < index {
-		n.reads.push()
+		n.reads.push(index)
 	}
 	return ask.Answer{Index: index}
 }

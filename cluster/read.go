@@ -82,7 +82,6 @@ type reads struct {
 	round *rounds
 
 	ready   atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
-	barrier atomic.Bool   // a barrier is in flight
 	distant atomic.Bool   // the last question was slow, although the leader was alive
 
 	slow slow // voters
@@ -90,8 +89,10 @@ type reads struct {
 	took     measure.Histogram // time until the leader answered
 	failures atomic.Uint64     // questions to the leader that failed
 
-	mu   sync.Mutex // guards memo
-	memo struct{ commit, command uint64 }
+	mu        sync.Mutex // guards the rest
+	memo      struct{ commit, command uint64 }
+	isPushing bool   // a barrier is in flight
+	wanted    uint64 // greatest committed index that a follower has waited for
 }
 
 func newReads(n *Node) *reads {
@@ -328,21 +329,29 @@ func (r *reads) command(commit uint64) (uint64, error) {
 	return found, nil
 }
 
-// push sends the commit index to a follower that lags. The library sends it only with the next
-// entries, or after the commit timeout. So push adds a barrier when no entry is in flight. Only one
-// barrier is in flight at a time.
-func (r *reads) push() {
+// push tells the followers that index is committed. The library sends the commit index only with
+// the next entries, or after the commit timeout. So push adds a barrier when no entry is in flight.
+//
+// Only one barrier is in flight at a time. If it left before index was committed, another follows.
+func (r *reads) push(index uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.wanted = max(r.wanted, index)
 	ra := r.n.raft.Load()
-	if ra == nil || ra.LastIndex() > ra.CommitIndex() || !r.barrier.CompareAndSwap(false, true) {
+	if ra == nil || r.isPushing || ra.LastIndex() > ra.CommitIndex() || !r.n.futures.begin() {
 		return
 	}
-	if !r.n.futures.begin() {
-		r.barrier.Store(false)
-		return
-	}
+	r.isPushing = true
+	told := ra.CommitIndex()
 	go func() {
 		defer r.n.futures.wg.Done()
-		defer r.barrier.Store(false)
 		_ = r.n.futures.await(ra.Barrier(time.Second))
+		r.mu.Lock()
+		r.isPushing = false
+		wanted := r.wanted
+		r.mu.Unlock()
+		if wanted > told {
+			r.push(wanted)
+		}
 	}()
 }
