@@ -36,11 +36,17 @@ named = ^($(shell sed -e '/^\#/d' -e '/^$$/d' $(1) | paste -sd '|'))$$
 SLOW = $(call named,tests/slow)
 LONG = $(call named,tests/long)
 LATER = $(call named,tests/slow tests/long)
+# The packages of a module that have slow tests, so that no other test is linked for nothing. Arguments: the module's
+# directory, and names of directories to leave out.
+slow_in = $(shell cd $(1) && grep -rl --include='*_test.go' $(addprefix --exclude-dir=,$(2)) \
+	$$(sed -n 's/^Test.*/-e ^func.&\\b/p' $(CURDIR)/tests/slow) . | sed 's|/[^/]*$$||' | sort -u)
 # The data of the tests lies in memory where there is room. On a disk, an fsync can wait for seconds behind what the
 # compiler writes at the same time, and a peer then says rightly that its disk hangs.
 MEMORY := $(shell d=/dev/shm; [ "$$(df --output=avail -k $$d 2>/dev/null | tail -n 1)" -gt 4000000 ] 2>/dev/null && \
 	! grep -q " $$d .*noexec" /proc/mounts && echo $$d)
 test test-all test-long test-packages test-programs test-gateway: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
+# With the race detector, each program would otherwise sleep for a second before it exits.
+test test-all test-long test-packages test-programs test-gateway: export GORACE ?= atexit_sleep_ms=10
 # No cached results: many tests build the programs, and Go's cache does not notice when those change.
 TEST := test -race -count 1
 # Compiling takes as long as testing: everything here is compiled once, with the race detector.
@@ -56,8 +62,8 @@ test-programs: # the module of the tests: the real programs and SPIKE's SDK, whi
 
 # Those of test-deploy stay out. The others wait most of the time, so more of them run at once than there are cores.
 test-all: ## the slow tests that "make test" leaves out: real programs under harm, real S3 servers
-	@$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' ./...; packages=$$?; \
-	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' $$($(GO) -C tests list ./... | grep -v /deploy$$) && \
+	@$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' $(call slow_in,.,tests gateway tools bin); packages=$$?; \
+	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' $(call slow_in,tests,deploy) && \
 	$(GO) -C tools/release test ./... && exit $$packages
 
 test-long: ## what takes minutes per case: long histories under faults, long fuzzing
