@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"crypto/tls"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"os"
@@ -146,6 +147,31 @@ func TestAccess(t *testing.T) {
 			g.same(t, "copies", "a", body)
 			undo()
 			becomes(t, "", read(g.as("writer"), "private"))
+		}
+	})
+
+	t.Run("ARefusalReachesAClientThatStillSends", func(t *testing.T) {
+		const size = 64 << 20 // more than the buffers of a connection hold
+		sized, chunked := fmt.Sprintf("Content-Length: %d\r\n\r\n", size), fmt.Sprintf("Transfer-Encoding: chunked\r\n\r\n%x\r\n", size)
+		for _, c := range []struct {
+			name, target, headers string
+			status                int
+		}{
+			{"an upload without a signature", "PUT /photos/a", sized, http.StatusForbidden},
+			{"a document that is too large", "PUT /photos?policy", sized, http.StatusBadRequest},
+			{"a document without a length", "PUT /photos?policy", chunked, http.StatusLengthRequired},
+			{"a head that is too long", "PUT /photos/a", "Long: " + strings.Repeat("x", 1<<20) + "\r\n" + sized, http.StatusBadRequest},
+		} {
+			conn, err := tls.Dial("tcp", g.address(), &tls.Config{InsecureSkipVerify: true})
+			check(t, err)
+			defer conn.Close()
+			// Like many clients, this one sends the whole request before it reads.
+			head := strings.NewReader(c.target + " HTTP/1.1\r\nHost: x\r\n" + c.headers)
+			if _, err := io.Copy(conn, io.MultiReader(head, io.LimitReader(zeros{}, size))); err != nil {
+				t.Errorf("%s: %v", c.name, err)
+			} else if answer, err := http.ReadResponse(bufio.NewReader(conn), nil); err != nil || answer.StatusCode != c.status {
+				t.Errorf("%s: %v, %v", c.name, answer, err)
+			}
 		}
 	})
 

@@ -6,7 +6,6 @@ import (
 	"io"
 	"math"
 	"mime"
-	"net"
 	"time"
 
 	"github.com/versity/versitygw/s3err"
@@ -46,35 +45,4 @@ func (a arriving) Read(p []byte) (int, error) {
 		err = s3err.GetAPIError(s3err.ErrIncompleteBody)
 	}
 	return n, err
-}
-
-// listener accepts connections with limits.
-type listener struct{ net.Listener }
-
-func (l listener) Accept() (net.Conn, error) {
-	c, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
-	}
-	return &connection{c, math.MaxInt64}, nil
-}
-
-// connection fails when the client sends more than its allowance, or takes no bytes for a while.
-type connection struct {
-	net.Conn
-	allowance int64 // bytes that may still be read; owned by the goroutine that serves the connection
-}
-
-func (c *connection) Read(p []byte) (int, error) {
-	if c.allowance <= 0 {
-		return 0, errors.New("the body has too many bytes that are not content")
-	}
-	n, err := c.Conn.Read(p)
-	c.allowance -= int64(n)
-	return n, err
-}
-
-func (c *connection) Write(p []byte) (int, error) {
-	_ = c.SetWriteDeadline(time.Now().Add(4 * clientPatience)) // if it fails, so does the write
-	return c.Conn.Write(p)
 }

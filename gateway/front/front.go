@@ -9,6 +9,7 @@
 //   - An operation gets its bucket only from enter, which authorises and records first.
 //   - An object is visible after its whole body was checked, or never.
 //   - After SlowDown nothing has changed. After InternalError the change may have happened.
+//   - A refusal reaches a client that is still sending its body.
 //   - What is not implemented is answered with 501, and never ignored.
 package front
 
@@ -113,6 +114,7 @@ func Listen(c Config) (*Server, error) {
 	s.http.DisablePreParseMultipartForm = true // it would read megabytes before guard sees the request
 	s.http.ConnState = func(c net.Conn, state fasthttp.ConnState) {
 		if state == fasthttp.StateIdle {
+			c.(*tlsConnection).answering.Store(false)
 			o.port.ConnState(c, http.StateIdle)
 		}
 	}
@@ -146,7 +148,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	running, fail := context.WithCancelCause(ctx)
 	config := &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil }}
 	go func() {
-		if err := s.http.Serve(tls.NewListener(s.operations.port, config)); err != nil && s.operations.ctx.Err() == nil {
+		if err := s.http.Serve(tlsListener{s.operations.port, config}); err != nil && s.operations.ctx.Err() == nil {
 			fail(err)
 		}
 	}()
