@@ -56,12 +56,12 @@ type look struct {
 	began   time.Time
 	done    chan struct{}
 	set     seal.ShareSet
-	sealed  bool // this peer had no keys, so no Keeper could prove its share
+	keyless bool // this peer lacked the root key of set, so no Keeper could prove its share
 	reports []seal.KeeperReport
 	err     error
 
 	interviewed sync.Once
-	interviews  []interview // one for each report; see keepers.interviews
+	interviews  []interview // one for each report; see keepers.interviewAll
 }
 
 // interview is what a Keeper says about itself.
@@ -70,8 +70,8 @@ type interview struct {
 	err  error
 }
 
-// good returns the number of Keepers that have proved their share. While this peer is sealed, it
-// counts the Keepers that say that they hold it.
+// good returns the number of Keepers that have proved their share. If this peer lacked the root
+// key, it counts the Keepers that say that they hold it.
 func (l *look) good() int {
 	good := seal.Count(l.reports)
 	for _, r := range l.reports {
@@ -91,11 +91,18 @@ func (k *keepers) all() []seal.Keeper {
 	return list
 }
 
-// isCurrent reports whether l is of the current share set, and whether this peer is still sealed or
-// unsealed as it was then.
+// lacksKey reports whether this peer lacks the root key of a share set. That is so while it is
+// sealed, and for a moment after a rekey.
+func (k *keepers) lacksKey(set [16]byte) bool {
+	inUse, ok := k.seal.ShareSetInUse()
+	return !ok || inUse != set
+}
+
+// isCurrent reports whether l is of the current share set, and whether this peer has neither got
+// nor lost the root key of that set since.
 func (k *keepers) isCurrent(l *look) bool {
 	set := replica.SealState(k.replica.View()).Committed
-	return l.err == nil && set != nil && set.ID == l.set.ID && l.sealed == k.seal.Sealed()
+	return l.err == nil && set != nil && set.ID == l.set.ID && l.keyless == k.lacksKey(set.ID)
 }
 
 // lookSince returns a check that began at or after since. It may be the last check, the one in
@@ -132,7 +139,7 @@ func (k *keepers) look(l *look) {
 	if st.Committed != nil {
 		l.set = *st.Committed
 	}
-	l.sealed = k.seal.Sealed()
+	l.keyless = k.lacksKey(l.set.ID)
 	l.reports, l.err = k.seal.Inspect(ctx, st, k.all())
 	if k.life.Err() != nil { // this peer stops, so no Keeper was asked
 		l.err = k.life.Err()
@@ -182,7 +189,7 @@ func describeFew(l *look) string {
 	good, t := l.good(), l.set.Threshold
 	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.set.Shares, t)
 	switch {
-	case good < t && l.sealed: // restarted Keepers are empty, and this peer cannot refill them
+	case good < t && l.keyless: // restarted Keepers are empty, and this peer cannot refill them
 		text += "a peer that has its keys fills Keepers that are empty; when no peer has, only recovery shares open the cluster ('spikectl operator restore FILE --identity KEY')"
 	case good < t:
 		text += "a peer that restarts stays sealed; restart none, and bring Keepers back ('spikectl keeper list')"
@@ -288,15 +295,17 @@ func (c *Custody) Keepers(ctx context.Context, prove bool) (answer client.Keeper
 		return answer, secret.Errorf(secret.CodeUnavailable, "the Keepers were not all asked in time")
 	case err != nil:
 		return answer, err
-	case prove && l.sealed:
+	case prove && l.keyless && c.seal.Sealed():
 		return answer, errSealedProof()
+	case prove && l.keyless:
+		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify proofs before it has the root key of the last rekey; ask again, or ask another peer")
 	}
 	answer = client.KeepersAnswer{ShareSet: hex.EncodeToString(l.set.ID[:]), Shares: l.set.Shares, Threshold: l.set.Threshold, Good: seal.Count(l.reports),
 		Keepers: make([]client.KeeperInfo, len(l.reports))}
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
-	for i, in := range c.keepers.interviews(l) {
+	for i, in := range c.keepers.interviewAll(l) {
 		answer.Keepers[i] = in.info(c.keepers.status(l, l.reports[i]))
 	}
 	return answer, nil
@@ -306,9 +315,9 @@ func errSealedProof() error {
 	return secret.Errorf(secret.CodeSealed, "only an unsealed peer can tell a right proof from a wrong one, and this one has no keys: ask another")
 }
 
-// interviews asks the Keepers that answered a check for their status. It asks once for each check,
+// interviewAll asks the Keepers that answered a check for their status. It asks once for each check,
 // so that many callers cause no more requests than one.
-func (k *keepers) interviews(l *look) []interview {
+func (k *keepers) interviewAll(l *look) []interview {
 	l.interviewed.Do(func() {
 		ctx, cancel := context.WithTimeout(k.life, lookTimeout)
 		defer cancel()

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/secret"
 )
 
 // A rekey ends while a check waits for a Keeper, which has dropped the previous share by then. That
@@ -20,6 +21,26 @@ func TestCheckThatARekeyOvertakesIsRepeated(t *testing.T) {
 	}))
 	if answer, err := p.Keepers(ctx, true); err != nil || answer.Good != 3 {
 		t.Errorf("%+v, %v", answer, err)
+	}
+}
+
+// A rekey is committed before the peer uses the new root key. Between the two, the peer cannot verify
+// proofs, and must not take that for a fault of the Keepers.
+func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	p.world.frozen.Store(new(time.Now().Add(time.Minute))) // so one check stays recent
+	p.world.keepers[0].beforeSettle.Store(new(func() {
+		// The peer may already have fetched the new key from the Keepers.
+		if answer, err := p.Keepers(ctx, true); answer.Good != 3 && secret.CodeOf(err) != secret.CodeUnavailable {
+			t.Errorf("during the rekey: %d are good, %v", answer.Good, err)
+		}
+	}))
+	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+		t.Fatal(err)
+	}
+	if answer, err := p.Keepers(ctx, false); err != nil || answer.Good != 3 {
+		t.Errorf("after the rekey: %d are good, %v", answer.Good, err)
 	}
 }
 

@@ -250,7 +250,9 @@ type memory struct {
 
 	// beforeProof, if set, runs once, when the Keeper is asked for a proof.
 	beforeProof atomic.Pointer[func()]
-	statuses    atomic.Int64 // number of calls of Status
+	// beforeSettle, if set, runs once, when the Keeper is told to settle a set.
+	beforeSettle atomic.Pointer[func()]
+	statuses     atomic.Int64 // number of calls of Status
 
 	mu     sync.Mutex // guards the fields below
 	shares map[seal.Slot][]byte
@@ -293,6 +295,9 @@ func (m *memory) Fetch(_ context.Context, slot seal.Slot) ([]byte, error) {
 }
 
 func (m *memory) Settle(_ context.Context, _ seal.ClusterRef, set [16]byte, _ uint64) (err error) {
+	if before := m.beforeSettle.Swap(nil); before != nil {
+		(*before)()
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if instead := m.onSettle; instead != nil {

@@ -222,7 +222,7 @@ func (c *Client) post(ctx context.Context, route string, body []byte, out any) e
 	})
 }
 
-var errLine = errors.New("keeper: this peer has too many requests that wait for the Keeper; ask again in a moment")
+var errLine = errors.New("keeper: too many requests of this peer are waiting for the Keeper; ask again in a moment")
 
 // wait returns when the next request may be sent to route. It returns errLine at once if the
 // line is too long for the deadline of ctx.
