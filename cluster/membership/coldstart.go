@@ -177,9 +177,13 @@ func (ms *Members) seed(s Seeding) error {
 
 // dropSeed removes snapshots of an interrupted attempt. No marker refers to them.
 func dropSeed(dir string) error {
-	list, err := filepath.Glob(filepath.Join(dir, "snapshots", "*"))
-	for _, name := range list {
-		err = errors.Join(err, os.RemoveAll(name))
+	snapshots := filepath.Join(dir, "snapshots")
+	list, err := os.ReadDir(snapshots)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	for _, entry := range list {
+		err = errors.Join(err, os.RemoveAll(filepath.Join(snapshots, entry.Name())))
 	}
 	return err
 }
