@@ -132,13 +132,14 @@ func streamOutput(c *cli.Context) (out io.Writer, keep func(error) error, err er
 		if err == nil {
 			err = local(os.Rename(file.Name(), name))
 		}
-		if err == nil {
-			err = local(durable.SyncDir(filepath.Dir(name)))
-		}
 		if err != nil {
 			os.Remove(file.Name())
+			return err
 		}
-		return err
+		if err := durable.SyncDir(filepath.Dir(name)); err != nil {
+			return local(fmt.Errorf("%s is complete, but a power failure could still lose it: %w", name, err))
+		}
+		return nil
 	}, nil
 }
 
