@@ -175,6 +175,15 @@ func TestAccess(t *testing.T) {
 		}
 	})
 
+	t.Run("ARefusalEndsOnlyOneDirection", func(t *testing.T) {
+		conn, err := tls.Dial("tcp", g.address(), &tls.Config{InsecureSkipVerify: true})
+		check(t, err)
+		defer conn.Close()
+		fmt.Fprintf(conn, "PUT /photos/a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%s", 65<<20, make([]byte, 1<<20))
+		check(t, errOf(io.Copy(io.Discard, conn.NetConn())))
+		check(t, errOf(io.CopyN(conn, zeros{}, 64<<20)))
+	})
+
 	t.Run("OutsidersKeepNoClientOut", func(t *testing.T) {
 		for range 2100 { // more than the port keeps
 			c, err := net.Dial("tcp", g.address())

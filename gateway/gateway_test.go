@@ -215,18 +215,17 @@ func TestObjects(t *testing.T) {
 	})
 
 	t.Run("ATrailerHasALimit", func(t *testing.T) {
-		endless := &io.LimitedReader{R: zeros{}, N: 256 << 20}
-		reader, writer := io.Pipe()
-		sent := make(chan error)
-		go func() {
-			_, err := io.Copy(writer, io.MultiReader(strings.NewReader("1\r\nx\r\n0\r\n"), endless))
-			writer.Close()
-			sent <- err
-		}()
-		g.send(t, "owner", "PUT /photos/trailer", reader, "X-Amz-Content-Sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
+		// The body never ends, so only a limit can cause an answer before the client gives up.
+		const clientGivesUp = 25 * time.Second // before the gateway gives up on a silent client
+		silence, writer := io.Pipe()
+		defer writer.Close()
+		giveUp := time.AfterFunc(clientGivesUp, func() { writer.CloseWithError(errors.New("the gateway waits for more of the trailer")) })
+		defer giveUp.Stop()
+		body := io.MultiReader(strings.NewReader("1\r\nx\r\n0\r\n"), io.LimitReader(zeros{}, 16<<20), silence)
+		status, err := g.send(t, "owner", "PUT /photos/trailer", body, "X-Amz-Content-Sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
 			"X-Amz-Decoded-Content-Length", "1", "X-Amz-Trailer", "x-amz-checksum-crc32")
-		if <-sent == nil {
-			t.Error("the gateway has read the whole trailer")
+		if status != http.StatusBadRequest {
+			t.Errorf("%d, %v", status, err)
 		}
 	})
 

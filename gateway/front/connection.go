@@ -1,6 +1,7 @@
 package front
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"io"
@@ -49,7 +50,8 @@ func (c *connection) Write(p []byte) (int, error) {
 // tlsListener adds TLS to the connections of a gate.
 type tlsListener struct {
 	*gate.Gate
-	config *tls.Config
+	config  *tls.Config
+	serving context.Context // ends when the gateway begins to stop
 }
 
 func (l tlsListener) Accept() (net.Conn, error) {
@@ -57,13 +59,14 @@ func (l tlsListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &tlsConnection{Conn: tls.Server(c, l.config)}, nil
+	return &tlsConnection{Conn: tls.Server(c, l.config), serving: l.serving}, nil
 }
 
-// tlsConnection is what the HTTP server uses. Its last answer reaches a client that is still sending.
+// tlsConnection is what the HTTP server uses. Its last answer reaches a client that still sends.
 type tlsConnection struct {
 	*tls.Conn
-	answering atomic.Bool // an answer was written, and the server does not wait for another request yet
+	serving   context.Context
+	answering atomic.Bool // an answer was written, and the connection is not idle yet
 }
 
 func (c *tlsConnection) Write(p []byte) (int, error) {
@@ -72,16 +75,25 @@ func (c *tlsConnection) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// Close ends the connection. After an answer, it first discards what arrives until the client closes
-// its side, for clientPatience at most. Unread bytes would make the kernel reset the connection, and the
-// client would see "broken pipe" instead of the answer (RFC 9112, section 9.6).
-//
-// The connection keeps its place in the gate meanwhile, and the gate can drop it for a new one.
+// Close ends the connection. After an answer it closes in stages, unless the gateway stops. The
+// HTTP server then closes connections one after the other, and none may hold it up.
 func (c *tlsConnection) Close() error {
-	if c.answering.Swap(false) && c.CloseWrite() == nil {
-		socket := gate.Accepted(c).(*connection).Conn
-		_ = socket.SetReadDeadline(time.Now().Add(clientPatience)) // if it fails, so does the read
-		_, _ = io.Copy(io.Discard, socket)                         // the connection ends either way
+	if c.answering.Swap(false) && c.serving.Err() == nil {
+		c.linger()
 	}
 	return c.Conn.Close()
+}
+
+// linger ends the gateway's direction, and discards what arrives until the client closes its own.
+// Unread bytes would make the kernel reset the connection, and the client would see "broken pipe"
+// instead of the answer (RFC 9112, section 9.6).
+//
+// It waits for clientPatience at most. The connection keeps its place in the gate meanwhile, and
+// the gate can drop it for a new one.
+func (c *tlsConnection) linger() {
+	socket := gate.Accepted(c).(*connection).Conn.(*net.TCPConn)
+	deadline := time.Now().Add(clientPatience)
+	if c.CloseWrite() == nil && socket.CloseWrite() == nil && socket.SetReadDeadline(deadline) == nil {
+		_, _ = io.Copy(io.Discard, socket) // the connection ends either way
+	}
 }

@@ -9,7 +9,8 @@
 //   - An operation gets its bucket only from enter, which authorises and records first.
 //   - An object is visible after its whole body was checked, or never.
 //   - After SlowDown nothing has changed. After InternalError the change may have happened.
-//   - A refusal reaches a client that is still sending its body.
+//   - A refusal reaches a client that is still sending its body. The client has 30 s to end or to
+//     read. It has less if the gateway stops, or needs the place of the connection.
 //   - What is not implemented is answered with 501, and never ignored.
 package front
 
@@ -148,7 +149,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	running, fail := context.WithCancelCause(ctx)
 	config := &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil }}
 	go func() {
-		if err := s.http.Serve(tlsListener{s.operations.port, config}); err != nil && s.operations.ctx.Err() == nil {
+		if err := s.http.Serve(tlsListener{s.operations.port, config, ctx}); err != nil && s.operations.ctx.Err() == nil {
 			fail(err)
 		}
 	}()
