@@ -89,7 +89,7 @@ func TestRestoreFromArchive(t *testing.T) {
 		return nil
 	})
 	shipped(t, c, a)
-	_, before := c.Node(0).Hashes()
+	before := dataHash(t, c, 0)
 	for i := range 3 {
 		c.Stop(i)
 		if err := os.RemoveAll(c.DataDir(i)); err != nil {

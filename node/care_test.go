@@ -106,7 +106,7 @@ func TestSaveAndDrill(t *testing.T) {
 			t.Fatalf("%+v is not in the archive: %+v, %v", saved, list, err)
 		}
 		d := drilled(t, peer)
-		_, hash := c.Node(i).Hashes()
+		hash := dataHash(t, c, i)
 		if !d.OK || d.Secrets != 19 || d.Versions != 19 || d.Peer != fmt.Sprintf("nexus-%d", i+1) || d.DataHash != fmt.Sprintf("%x", hash) || d.Index < saved.Index {
 			t.Fatalf("%+v", d)
 		}
@@ -207,7 +207,7 @@ func TestSingleFileArchive(t *testing.T) {
 	if err = errors.Join(err, in.Close(), out.Close()); err != nil || n != size {
 		t.Fatal(n, size, err)
 	}
-	_, before := c.Node(0).Hashes()
+	before := dataHash(t, c, 0)
 	file, err := snapshot.OpenTar(name)
 	if err != nil {
 		t.Fatal(err)

@@ -105,17 +105,17 @@ func TestColdStart(t *testing.T) {
 		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("value ", i))
 	}
 	shipped(t, c, archiveOf(t, dir))
-	_, before := c.Node(0).Hashes()
+	before := dataHash(t, c, 0)
 	for round := range 2 {
 		loseDisks(t, c)
 		startAll(c)
 		whole(t, c)
-		if _, data := c.Node(2).Hashes(); data != before {
+		if data := dataHash(t, c, 2); data != before {
 			t.Fatal("another state was restored")
 		}
 		put(t, c.Client(nodetest.Role("superuser")), "afterwards", fmt.Sprint(round))
 		shipped(t, c, archiveOf(t, dir))
-		_, before = c.Node(0).Hashes()
+		before = dataHash(t, c, 0)
 	}
 }
 

@@ -69,14 +69,17 @@ func (n *Node) RotateInherited(since time.Time) error {
 // Applied returns the index that this peer has applied.
 func (n *Node) Applied() uint64 { return n.machine.View().Index() }
 
-// Hashes returns the hashes of the state.
-func (n *Node) Hashes() (all, data [32]byte) {
+// Hashes returns the hashes of a state that has every acknowledged write. A follower may apply a
+// write only after its client has the answer.
+func (n *Node) Hashes(ctx context.Context) (all, data [32]byte, err error) {
+	if _, err := n.replica.WaitRead(ctx); err != nil {
+		return all, data, err
+	}
 	data, all = n.machine.View().Hashes()
-	return all, data
+	return all, data, nil
 }
 
 // LateKeys delivers keys like an unsealing that began before this peer was sealed individually.
-// HasKeys reports whether this peer has keys.
 func (n *Node) LateKeys(ctx context.Context) error {
 	var keepers []seal.Keeper
 	for _, k := range n.keepers {
@@ -86,6 +89,7 @@ func (n *Node) LateKeys(ctx context.Context) error {
 	return err
 }
 
+// HasKeys reports whether this peer has keys.
 func (n *Node) HasKeys() bool { return !n.seal.Sealed() }
 
 // Poke makes this peer check whether it should have keys.

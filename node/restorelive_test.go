@@ -27,14 +27,23 @@ func archiving(t *testing.T) (*nodetest.Cluster, *snapshot.Archive, *client.Clie
 	return c, archiveOf(t, dir), super
 }
 
+// dataHash returns the hash of the secrets and policies at peer i, with every acknowledged write.
+func dataHash(t *testing.T, c *nodetest.Cluster, i int) [32]byte {
+	t.Helper()
+	return equalHashes(t, c, i)
+}
+
 // equalHashes waits until the peers have the same state at the same index.
 func equalHashes(t *testing.T, c *nodetest.Cluster, peers ...int) (data [32]byte) {
 	t.Helper()
 	nodetest.Eventually(t, "equal hashes", func() error {
-		all, first := c.Node(peers[0]).Hashes()
+		all, first, err := c.Node(peers[0]).Hashes(ctx)
+		if err != nil {
+			return err
+		}
 		for _, i := range peers[1:] {
-			if other, _ := c.Node(i).Hashes(); other != all {
-				return fmt.Errorf("peer %d differs", i+1)
+			if other, _, err := c.Node(i).Hashes(ctx); other != all {
+				return fmt.Errorf("peer %d differs: %v", i+1, err)
 			}
 		}
 		data = first

@@ -133,7 +133,7 @@ func TestSeveralStores(t *testing.T) {
 			}
 			shipped(t, c, a)
 			report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: recovered(t, c)})
-			if _, data := c.Node(0).Hashes(); err != nil || report.Data != data {
+			if data := dataHash(t, c, 0); err != nil || report.Data != data {
 				t.Fatalf("%+v, %v", report, err)
 			}
 			if name != "empty" { // of an empty store only the next comparison tells
