@@ -23,7 +23,9 @@ func examine(c *cli.Context) error {
 	if err := checkFormat(c); err != nil {
 		return err
 	}
+	parsing.Lock()
 	cfg, err := node.ParseArguments(c.Context, c.Args().Slice())
+	parsing.Unlock()
 	if err != nil {
 		return usage("the settings of nexus: %w", err)
 	}

@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -312,4 +313,20 @@ func TestEveryHintIsFollowed(t *testing.T) {
 			t.Errorf("no test follows 'spikectl %s', advised at %v", hint, places)
 		}
 	}
+}
+
+// doctor parses a second command line, that of nexus. The race detector judges this test.
+func TestCommandLinesAreParsedInTurn(t *testing.T) {
+	t.Parallel()
+	var runs sync.WaitGroup
+	for range 8 {
+		runs.Go(func() {
+			var out bytes.Buffer
+			status := cli.Main(t.Context(), []string{"doctor", "--", "--no-such-flag"}, strings.NewReader(""), &out, &out)
+			if status != cli.ExitLocal || !strings.Contains(out.String(), "the settings of nexus") {
+				t.Errorf("status %d: %s", status, &out)
+			}
+		})
+	}
+	runs.Wait()
 }

@@ -22,8 +22,7 @@ func (c *cancelling) Write(line []byte) (int, error) {
 
 // A peer that is stopped while it waits for its identity has stopped as asked. Supervisors tell
 // that from a failure by the exit status.
-func TestStoppedWhileItStarts(t *testing.T) {
-	t.Parallel()
+func TestStoppedWhileItStarts(t *testing.T) { // not parallel: the cli package writes a variable of its own
 	ctx, cancel := context.WithCancel(t.Context())
 	log := &cancelling{cancel: cancel}
 	err := node.App(log).RunContext(ctx, []string{"nexus", "--id", "a", "--data-dir", t.TempDir(), "--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1",
