@@ -75,8 +75,10 @@ var register = porcupine.Model{
 // Clients of each voter and of a learner read, write and compare-and-set a few secrets. Meanwhile
 // peers are killed, frozen and isolated, and leadership moves. All answers must fit one order of
 // all operations.
+//
+// It is not parallel. Its clients keep two cores busy, and it needs many answers. Beside other
+// clusters, peers get so little processor time that no leader keeps its lease.
 func TestLinearizable(t *testing.T) {
-	t.Parallel()
 	runs, length, least := 1, 15*time.Second, int64(150)
 	if os.Getenv("SPIKE_TEST_LONG") != "" {
 		runs, length, least = 8, 25*time.Second, 1000
