@@ -63,7 +63,9 @@ func printYAML(w io.Writer, value any) error {
 // plain replaces the JSON style, with braces and quotes, by the YAML style. Strings keep their
 // tag, and so the quotes that they need.
 func plain(n *yaml.Node) {
-	n.Style = 0
+	if n.Value != "<<" { // the library would not quote it, and then it merges two mappings
+		n.Style = 0
+	}
 	for _, child := range n.Content {
 		plain(child)
 	}

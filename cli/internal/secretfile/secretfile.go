@@ -302,18 +302,30 @@ func YAML(values secret.Values) ([]byte, error) {
 	if err := noBytes(values, "a configuration"); err != nil {
 		return nil, err
 	}
-	members := map[string]*yaml.Node{}
+	members := map[yamlKey]*yaml.Node{}
 	for key, value := range values {
-		members[key] = &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Style: yaml.DoubleQuotedStyle, Value: value.Text()}
+		members[yamlKey(key)] = &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Style: yaml.DoubleQuotedStyle, Value: value.Text()}
 		if !value.IsText() {
 			var document yaml.Node // JSON is YAML, and stays as it is
 			if err := yaml.Unmarshal(value.JSON(), &document); err != nil {
 				return nil, fmt.Errorf("%q cannot be written as YAML", key)
 			}
-			members[key] = document.Content[0]
+			members[yamlKey(key)] = document.Content[0]
 		}
 	}
 	return marshalYAML(members)
+}
+
+// yamlKey is a key of a YAML mapping. The library quotes each key that needs it, except "<<".
+// Without quotes, that key merges two mappings.
+type yamlKey string
+
+// MarshalYAML implements yaml.Marshaler.
+func (k yamlKey) MarshalYAML() (any, error) {
+	if k == "<<" {
+		return &yaml.Node{Kind: yaml.ScalarNode, Style: yaml.DoubleQuotedStyle, Value: string(k)}, nil
+	}
+	return string(k), nil
 }
 
 // JSON returns the values as a JSON object.
