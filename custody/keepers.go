@@ -56,13 +56,20 @@ type look struct {
 	began   time.Time
 	done    chan struct{}
 	set     seal.ShareSet
-	keyless bool // this peer lacked the root key of set, so no Keeper could prove its share
+	inUse   [16]byte // share set whose root key this peer had; zero if it was sealed
 	reports []seal.KeeperReport
 	err     error
 
 	interviewed sync.Once
 	interviews  []interview // one for each report; see keepers.interviewAll
 }
+
+// wasSealed reports whether this peer had no keys during the check.
+func (l *look) wasSealed() bool { return l.inUse == [16]byte{} }
+
+// hasProofs reports whether this peer had the root key of the checked set, and so could verify
+// proofs. It lacks that key while it is sealed, and for a moment after a rekey.
+func (l *look) hasProofs() bool { return l.inUse == l.set.ID }
 
 // interview is what a Keeper says about itself.
 type interview struct {
@@ -91,18 +98,12 @@ func (k *keepers) all() []seal.Keeper {
 	return list
 }
 
-// lacksKey reports whether this peer lacks the root key of a share set. That is so while it is
-// sealed, and for a moment after a rekey.
-func (k *keepers) lacksKey(set [16]byte) bool {
-	inUse, ok := k.seal.ShareSetInUse()
-	return !ok || inUse != set
-}
-
-// isCurrent reports whether l is of the current share set, and whether this peer has neither got
-// nor lost the root key of that set since.
+// isCurrent reports whether l is of the current share set, and whether this peer still has the
+// root key that it had then.
 func (k *keepers) isCurrent(l *look) bool {
 	set := replica.SealState(k.replica.View()).Committed
-	return l.err == nil && set != nil && set.ID == l.set.ID && l.keyless == k.lacksKey(set.ID)
+	inUse, _ := k.seal.ShareSetInUse()
+	return l.err == nil && set != nil && set.ID == l.set.ID && inUse == l.inUse
 }
 
 // lookSince returns a check that began at or after since. It may be the last check, the one in
@@ -139,7 +140,7 @@ func (k *keepers) look(l *look) {
 	if st.Committed != nil {
 		l.set = *st.Committed
 	}
-	l.keyless = k.lacksKey(l.set.ID)
+	l.inUse, _ = k.seal.ShareSetInUse()
 	l.reports, l.err = k.seal.Inspect(ctx, st, k.all())
 	if k.life.Err() != nil { // this peer stops, so no Keeper was asked
 		l.err = k.life.Err()
@@ -189,7 +190,7 @@ func describeFew(l *look) string {
 	good, t := l.good(), l.set.Threshold
 	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.set.Shares, t)
 	switch {
-	case good < t && l.keyless: // restarted Keepers are empty, and this peer cannot refill them
+	case good < t && l.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
 		text += "a peer that has its keys fills Keepers that are empty; when no peer has, only recovery shares open the cluster ('spikectl operator restore FILE --identity KEY')"
 	case good < t:
 		text += "a peer that restarts stays sealed; restart none, and bring Keepers back ('spikectl keeper list')"
@@ -295,9 +296,9 @@ func (c *Custody) Keepers(ctx context.Context, prove bool) (answer client.Keeper
 		return answer, secret.Errorf(secret.CodeUnavailable, "the Keepers were not all asked in time")
 	case err != nil:
 		return answer, err
-	case prove && l.keyless && c.seal.Sealed():
+	case prove && l.wasSealed():
 		return answer, errSealedProof()
-	case prove && l.keyless:
+	case prove && !l.hasProofs():
 		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify proofs before it has the root key of the last rekey; ask again, or ask another peer")
 	}
 	answer = client.KeepersAnswer{ShareSet: hex.EncodeToString(l.set.ID[:]), Shares: l.set.Shares, Threshold: l.set.Threshold, Good: seal.Count(l.reports),

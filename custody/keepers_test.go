@@ -1,6 +1,7 @@
 package custody_test
 
 import (
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -41,6 +42,26 @@ func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 	}
 	if answer, err := p.Keepers(ctx, false); err != nil || answer.Good != 3 {
 		t.Errorf("after the rekey: %d are good, %v", answer.Good, err)
+	}
+}
+
+// The Keepers lose their shares before this peer uses the new root key. A restart could now destroy
+// the last copy of that key, and the alarm must say so.
+func TestPeerBehindARekeyWarnsOfRestarts(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	var alarms []client.Alarm
+	p.world.keepers[0].beforeSettle.Store(new(func() {
+		p.world.noRefill.Store(true)
+		p.world.lose()
+		p.world.ahead.Add(int64(time.Minute)) // so no earlier check is recent
+		_, alarms = p.KeeperStatus(ctx)
+	}))
+	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+		t.Fatal(err)
+	}
+	if len(alarms) != 1 || !strings.Contains(alarms[0].Detail, "restart none") {
+		t.Errorf("%+v", alarms)
 	}
 }
 

@@ -84,7 +84,7 @@ func (c *Custody) refill() ([]seal.KeeperReport, error) {
 	if st.Committed == nil || st.Sealed {
 		return nil, nil
 	}
-	l := &look{began: c.now(), done: make(chan struct{}), set: *st.Committed}
+	l := &look{began: c.now(), done: make(chan struct{}), set: *st.Committed, inUse: st.Committed.ID}
 	if l.reports, l.err = c.seal.Refill(ctx, st, c.keepers.all()); l.err != nil {
 		return nil, l.err
 	}
