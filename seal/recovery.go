@@ -146,6 +146,7 @@ func (c *Collector) drop() {
 // set.
 func (s *Seal) UnsealWith(st State, c *Collector) error {
 	ticket := s.ticket()
+	began, _ := s.ShareSetInUse()
 	if err := unsealable(st); err != nil {
 		return err
 	}
@@ -162,7 +163,7 @@ func (s *Seal) UnsealWith(st State, c *Collector) error {
 		points = append(points, point{index, b.Bytes()})
 	}
 	sort.Slice(points, func(i, j int) bool { return points[i].index < points[j].index })
-	if err := s.unseal(st, points[:st.Committed.Threshold], ticket); err != nil {
+	if err := s.unseal(st, points[:st.Committed.Threshold], ticket, began); err != nil {
 		return err
 	}
 	c.drop()

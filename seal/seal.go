@@ -142,13 +142,24 @@ func (s *Seal) ticket() uint64 {
 // install makes k the keys in use, unless Lock was called since the ticket was taken. It takes over
 // k in either case. The previous keys stay in memory for a while.
 func (s *Seal) install(k *keys, ticket uint64) error {
+	return s.installIf(k, ticket, func(*keys) bool { return true })
+}
+
+// installIf is install, but returns ErrStaleState if keys are in use that k may not replace.
+func (s *Seal) installIf(k *keys, ticket uint64, mayReplace func(inUse *keys) bool) error {
 	s.mu.Lock()
+	old := s.keys.Load()
+	var err error
 	if s.locks != ticket {
+		err = ErrSealed
+	} else if old != nil && !mayReplace(old) {
+		err = ErrStaleState
+	}
+	if err != nil {
 		s.mu.Unlock()
 		k.release()
-		return ErrSealed
+		return err
 	}
-	old := s.keys.Load()
 	k.prior.Store(old)
 	s.keys.Store(k)
 	s.mu.Unlock()

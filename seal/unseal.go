@@ -15,7 +15,8 @@ import (
 //
 // If the keys in use are already of the state's share set, Unseal asks no Keeper and returns no
 // reports. Follow handles changes of the keyring. Errors: ErrNotInitialised, ErrOperatorSealed,
-// *NotEnoughError, ErrRoot, ErrKeyring, and ErrSealed if Lock was called in the meantime.
+// *NotEnoughError, ErrRoot, ErrKeyring, ErrSealed if Lock was called in the meantime, and
+// ErrStaleState if this process got the root key of another set in the meantime.
 func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	return s.UnsealCurrent(ctx, func(context.Context) (State, error) { return st, nil }, keepers)
 }
@@ -24,6 +25,7 @@ func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 // this process may have no keys. A call of Lock while current runs also makes the unsealing fail.
 func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) (State, error), keepers []Keeper) ([]KeeperReport, error) {
 	ticket := s.ticket()
+	began, _ := s.ShareSetInUse()
 	st, err := current(ctx)
 	if err != nil {
 		return nil, err
@@ -46,7 +48,7 @@ func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) 
 		}
 		return reports, &NotEnoughError{Good: len(points), Needed: st.Committed.Threshold, Reports: reports}
 	}
-	return reports, s.unseal(st, points[:st.Committed.Threshold], ticket)
+	return reports, s.unseal(st, points[:st.Committed.Threshold], ticket, began)
 }
 
 func unsealable(st State) error {
@@ -105,7 +107,9 @@ func (s *Seal) serves(st State) bool {
 }
 
 // unseal recovers the root key from a threshold of verified points, and starts to use its keys.
-func (s *Seal) unseal(st State, points []point, ticket uint64) error {
+// began is the share set that was in use when the unsealing began. The root key of any other set
+// came since, may be newer, and stays.
+func (s *Seal) unseal(st State, points []point, ticket uint64, began [16]byte) error {
 	root, err := join(points)
 	if err != nil {
 		return err
@@ -118,7 +122,8 @@ func (s *Seal) unseal(st State, points []point, ticket uint64) error {
 	if err != nil {
 		return err
 	}
-	if err := s.install(k, ticket); err != nil {
+	mayReplace := func(inUse *keys) bool { return inUse.set.ID == began || inUse.belongsTo(st) }
+	if err := s.installIf(k, ticket, mayReplace); err != nil {
 		return err
 	}
 	s.log.Info("unsealed", "cluster", st.Cluster.String(), "threshold", st.Committed.Threshold)
