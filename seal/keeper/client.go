@@ -237,8 +237,25 @@ func (c *Client) wait(ctx context.Context, route string) error {
 	}
 }
 
-// ask sends one request, passes the answer to take, and then wipes the answer.
+// ask sends a request, passes the answer to take, and then wipes the answer.
+//
+// A connection outlives the SVIDs with which it was made, and both sides have usually renewed
+// theirs by then. So ask repeats a request that met an ended SVID. Each connection can cause
+// that once.
 func (c *Client) ask(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
+	for try := 0; ; try++ {
+		err := c.attempt(ctx, route, body, take)
+		if !errors.Is(err, identity.ErrExpired) && !errors.Is(err, errOwnSVIDEnded) {
+			return err
+		}
+		c.http.CloseIdleConnections()
+		if try == connectionsPerClient {
+			return err
+		}
+	}
+}
+
+func (c *Client) attempt(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
 	if err := c.wait(ctx, route); err != nil {
 		return err
 	}
@@ -257,7 +274,6 @@ func (c *Client) ask(ctx context.Context, route string, body []byte, take func(a
 	defer resp.Body.Close()
 	// The Keeper's SVID may have expired since the connection was made.
 	if _, err := identity.PeerID(*resp.TLS); err != nil {
-		c.http.CloseIdleConnections()
 		return fmt.Errorf("keeper: %s: %w", c.name, err)
 	}
 	most := maxAnswer

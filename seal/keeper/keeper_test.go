@@ -12,11 +12,13 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"github.com/spike-ha/spike-ha/identity"
 	"github.com/spike-ha/spike-ha/identity/devca"
@@ -368,6 +370,44 @@ func TestOpenConnectionEndsWithItsSVID(t *testing.T) {
 		}
 		<-time.After(60 * time.Millisecond) // time has to pass, and a Keeper answers only 20 requests a second
 	}
+}
+
+// The end of an SVID fails no call, if its owner has a new one.
+func TestClientOutlivesSVIDs(t *testing.T) {
+	t.Parallel()
+	for _, path := range []string{"/spike/nexus/n", "/spike/keeper/k"} {
+		t.Run(path, func(t *testing.T) {
+			t.Parallel()
+			a := authority(t, "spike.ist")
+			renewing := &renewing{authority: a, path: path}
+			sources := map[string]*identity.Source{
+				"/spike/nexus/n": issued(t, a, "/spike/nexus/n", time.Hour), "/spike/keeper/k": issued(t, a, "/spike/keeper/k", time.Hour)}
+			sources[path] = identity.New(renewing, x509bundle.NewSet(a.Bundle()))
+			c := client(t, serveAs(t, sources["/spike/keeper/k"]), "k", sources["/spike/nexus/n"])
+			if _, err := c.Holds(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			<-time.After(time.Until(*renewing.end.Load()) + time.Millisecond) // time has to pass
+			if _, err := c.Holds(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+		})
+	}
+}
+
+// renewing gives each handshake a new SVID with a short life.
+type renewing struct {
+	authority *devca.Authority
+	path      string
+	end       atomic.Pointer[time.Time] // of the newest SVID
+}
+
+func (r *renewing) GetX509SVID() (*x509svid.SVID, error) {
+	svid, err := r.authority.Issue(r.path, 4*time.Second)
+	if err == nil {
+		r.end.Store(&svid.Certificates[0].NotAfter)
+	}
+	return svid, err
 }
 
 func TestRotatedSVIDsKeepTalking(t *testing.T) {

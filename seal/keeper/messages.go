@@ -51,6 +51,7 @@ const (
 	codeStale        = "keeper_stale"
 	codeNotMember    = "keeper_not_a_member"
 	codeThrottled    = "keeper_too_many_requests"
+	codeSVIDEnded    = "keeper_svid_ended"
 )
 
 // errBadAnswer does not wrap its cause, which could quote a share.
@@ -429,6 +430,8 @@ func code(err error) (status int, code string) {
 	return 400, codeBadRequest
 }
 
+var errOwnSVIDEnded = errors.New("keeper: the Keeper says that the SVID of this connection has ended")
+
 // fromCode returns the error for an HTTP status and a code.
 func fromCode(status int, code string) error {
 	switch code {
@@ -444,6 +447,8 @@ func fromCode(status int, code string) error {
 		return seal.ErrNotMember
 	case codeThrottled:
 		return seal.ErrThrottled
+	case codeSVIDEnded:
+		return errOwnSVIDEnded
 	case codeUnauthorised:
 		return errors.New("keeper: the Keeper does not admit this identity here; check its trust domains, and that this is a Nexus peer")
 	}

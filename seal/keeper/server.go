@@ -170,9 +170,14 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	id, err := identity.PeerID(*r.TLS)
 	if err != nil {
-		s.log.Warn("refused a request without a valid identity", "error", err)
+		code := codeUnauthorised
+		if errors.Is(err, identity.ErrExpired) { // usual for a connection that is kept
+			code = codeSVIDEnded
+		} else {
+			s.log.Warn("refused a request without a valid identity", "error", err)
+		}
 		head.Set("Connection", "close")
-		answerError(w, http.StatusUnauthorized, codeUnauthorised)
+		answerError(w, http.StatusUnauthorized, code)
 		return
 	}
 	route := r.URL.Path
