@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -300,6 +301,48 @@ func TestInvariant9ConnectionOutlivesSVID(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The end of an SVID fails no call of a Client that has a new one, also if its connection was idle
+// until then.
+func TestClientOutlivesItsSVID(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	ctx := t.Context()
+	calls := map[string]func(*client.Client) error{
+		"read":   func(c *client.Client) error { _, err := c.List(ctx, client.ListRequest{}); return err },
+		"change": func(c *client.Client) error { _, err := c.Put(ctx, "a", map[string]string{"k": "v"}, nil); return err },
+		"watch":  func(c *client.Client) error { _, err := c.Watch(ctx, client.WatchOptions{Path: "a"}); return err },
+		"stream": func(c *client.Client) error {
+			_, err := whole(c.EncryptStream(ctx, strings.NewReader("a")))
+			return err
+		},
+	}
+	var wait sync.WaitGroup
+	for name, call := range calls {
+		var end atomic.Pointer[time.Time]
+		config := &tls.Config{InsecureSkipVerify: true, GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			fresh, svid := issued(t, c.Authority, nodetest.Role("superuser"), 4*time.Second)
+			end.Store(&svid.Certificates[0].NotAfter)
+			return &fresh.Certificates[0], nil
+		}}
+		app, err := client.New(client.Config{Addresses: c.Addresses(), TLS: config, Patience: nodetest.Patience})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer app.Close()
+		wait.Go(func() {
+			if err := calls["change"](app); err != nil {
+				t.Error(err)
+				return
+			}
+			<-time.After(time.Until(*end.Load()) + time.Millisecond) // time has to pass
+			if err := call(app); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+		})
+	}
+	wait.Wait()
 }
 
 // A client that sends slowly, or nothing, holds a connection no longer than the server's

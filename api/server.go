@@ -165,7 +165,7 @@ func (s *Server) outdated(r *http.Request) bool {
 }
 
 // aging reports whether the SVID of r's connection ends soon. The answer then asks the client
-// to connect again, so that no request meets an expired SVID.
+// to connect again. A request can still meet an ended SVID, if the connection was idle all that time.
 //
 // "Soon" means within a quarter of the life that the SVID had left when the connection was
 // opened. But it is never more than the idle timeout plus 30 s.
@@ -333,7 +333,7 @@ func (s *Server) open(w http.ResponseWriter, r *http.Request) (store.Request, er
 	peer, err := identity.PeerID(*r.TLS)
 	if err != nil {
 		w.Header().Set("Connection", "close") // the client must connect again with a valid SVID
-		return request, errNoIdentity
+		return request, errSVIDEnded
 	}
 	request.Caller = s.cfg.Domains.ParseCaller(peer.TrustDomain().Name(), peer.Path())
 	request.Seen = new(uint64)
@@ -369,7 +369,9 @@ func (s *Server) stamp(w http.ResponseWriter, r store.Request) {
 	}
 }
 
-var errNoIdentity = &secret.Error{Code: secret.CodeDenied, Message: "the connection's SVID is missing or has expired; connect anew"}
+var errNoIdentity = &secret.Error{Code: secret.CodeDenied, Message: "the connection has no SVID"}
+
+var errSVIDEnded = &secret.Error{Code: secret.CodeDenied, Reason: client.ReasonSVIDEnded, Message: "the SVID of this connection has ended; connect again with a new one"}
 
 // writeID returns the id that makes retries of a request harmless. It comes from the header of
 // SPIKE HA's clients, or from an idempotency key and an index.

@@ -105,7 +105,7 @@ type incoming transfer
 func (t *incoming) Read(p []byte) (int, error) {
 	if t.allowed <= 0 {
 		if _, err := identity.PeerID(*t.r.TLS); err != nil {
-			return 0, errNoIdentity
+			return 0, errSVIDEnded
 		}
 		_ = t.control.SetReadDeadline(time.Now().Add(t.patience))
 		t.allowed = chunkBytes

@@ -239,7 +239,7 @@ func (c *Client) calls(ctx context.Context, method, route string, body []byte, a
 			return false, err
 		}
 		if err == nil {
-			err = failure(status, got)
+			err = c.refusal(status, got)
 			told = err
 		} else {
 			maybe = maybe || changes && !errors.Is(err, errNotSent)

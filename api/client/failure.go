@@ -3,6 +3,7 @@ package client
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net"
 
 	"github.com/spike-ha/spike-ha/secret"
@@ -27,11 +28,26 @@ type Failure struct {
 // ReasonNoSuchHost means that no peer was asked, because its name does not resolve.
 const ReasonNoSuchHost = "no_such_host"
 
+// ReasonSVIDEnded means that the SVID with which the connection was made has ended. The peer has
+// decided nothing, and answers on a connection with a newer SVID.
+const ReasonSVIDEnded = "svid_ended"
+
 // errNotSent marks attempts that ended before anything was sent.
 var errNotSent = errors.New("no connection")
 
+// refusal returns the error of an answer. The end of a connection's SVID is no denial for the caller,
+// whose SVID has usually been renewed since: the next attempt makes a new connection.
+func (c *Client) refusal(status int, body []byte) error {
+	e := failure(status, body)
+	if e.Reason == ReasonSVIDEnded {
+		c.http.CloseIdleConnections() // they may have been made with the same SVID
+		e.Code = secret.CodeUnavailable
+	}
+	return e
+}
+
 // failure returns the error that the body of an answer describes.
-func failure(status int, body []byte) error {
+func failure(status int, body []byte) *secret.Error {
 	var native Failure
 	if json.Unmarshal(body, &native) == nil && native.Code != "" {
 		return &secret.Error{Code: native.Code, Message: native.Message, Reason: native.Reason, Current: native.Current, Readable: native.Readable, Operation: native.Operation, Settled: native.Settled}
@@ -42,7 +58,7 @@ func failure(status int, body []byte) error {
 			return &secret.Error{Code: code, Message: "the peer answered " + wire.Err, Reason: wire.Reason}
 		}
 	}
-	return secret.Errorf(secret.CodeInternal, "the peer answered with status %d", status)
+	return &secret.Error{Code: secret.CodeInternal, Message: fmt.Sprintf("the peer answered with status %d", status)}
 }
 
 // describe returns the error for an attempt that got no answer.

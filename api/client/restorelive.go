@@ -140,7 +140,7 @@ func (c *Client) restoreArchive(ctx context.Context, peer string, body []byte, p
 		if err != nil {
 			return plan, true, describe(peer, err)
 		}
-		return plan, false, failure(response.StatusCode, message)
+		return plan, false, c.refusal(response.StatusCode, message)
 	}
 	lines := bufio.NewScanner(response.Body)
 	for lines.Scan() {

@@ -142,7 +142,7 @@ func (c *Client) StatusOf(ctx context.Context, peer int) (status Status, err err
 	case err != nil:
 		return status, err
 	case code != http.StatusOK:
-		return status, failure(code, body)
+		return status, c.refusal(code, body)
 	case json.Unmarshal(body, &status) != nil:
 		return status, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 	}
@@ -152,9 +152,14 @@ func (c *Client) StatusOf(ctx context.Context, peer int) (status Status, err err
 // Health returns the health of one peer. peer is its index in Peers.
 func (c *Client) Health(ctx context.Context, peer int) (Health, error) {
 	var health Health
-	_, body, err := c.attempt(ctx, c.peers[peer], http.MethodGet, RouteHealth, nil, "")
-	if err == nil && json.Unmarshal(body, &health) != nil {
-		err = secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+	code, body, err := c.attempt(ctx, c.peers[peer], http.MethodGet, RouteHealth, nil, "")
+	switch {
+	case err != nil:
+		return health, err
+	case code == http.StatusForbidden: // other statuses describe the health
+		return health, c.refusal(code, body)
+	case json.Unmarshal(body, &health) != nil:
+		return health, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 	}
-	return health, err
+	return health, nil
 }

@@ -121,7 +121,7 @@ func (s *stream) begin(ctx context.Context, c *Client, route string) (io.ReadClo
 		if err != nil {
 			return nil, describe(s.peer, err)
 		}
-		return nil, failure(response.StatusCode, message)
+		return nil, c.refusal(response.StatusCode, message)
 	}
 	s.answer, s.size = response.Body, response.ContentLength
 	return s, nil

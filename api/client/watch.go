@@ -134,7 +134,7 @@ func (w *Watcher) poll(ctx context.Context) (answer WatchAnswer, err error) {
 			return answer, nil
 		}
 		if err == nil {
-			err = failure(status, got)
+			err = c.refusal(status, got)
 			if secret.CodeOf(told) != secret.CodeForgotten {
 				told = err
 			}

@@ -15,10 +15,8 @@ import (
 //   - an invalid request
 //   - a denial; all clients are superusers, except in the workload grants, which treats a denial as
 //     an answer
-//
-// The end of a connection's SVID is not a denial.
 var expected = []secret.Code{secret.CodeNotFound, secret.CodeConflict, secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded,
-	secret.CodeUnknown, secret.CodeExpired, secret.CodeForgotten, "unidentified"}
+	secret.CodeUnknown, secret.CodeExpired, secret.CodeForgotten}
 
 // Refusals finds operations that were refused for a reason that no attack explains.
 func Refusals(ops []history.Op) Result {

@@ -46,7 +46,7 @@ func Grants() Workload {
 					switch code := secret.CodeOf(err); {
 					case err == nil:
 						op.Out = "allowed"
-					case code == secret.CodeDenied && !unidentified(err):
+					case code == secret.CodeDenied:
 						op.Out = "denied"
 					default:
 						return err

@@ -80,22 +80,12 @@ func codes(err error) string {
 	var list []string
 	var e *secret.Error
 	for cause := err; errors.As(cause, &e); cause = e.Cause {
-		if unidentified(e) {
-			list = append(list, "unidentified")
-		} else {
-			list = append(list, string(e.Code))
-		}
+		list = append(list, string(e.Code))
 	}
 	if len(list) == 0 && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
 		list = append(list, string(secret.CodeOf(err)))
 	}
 	return strings.Join(slices.Compact(list), " ")
-}
-
-// unidentified reports whether a peer did not know the client, because the SVID of the connection
-// had expired. Then the peer has decided nothing. Only the message shows this.
-func unidentified(err error) bool {
-	return secret.CodeOf(err) == secret.CodeDenied && strings.Contains(err.Error(), "the connection's SVID")
 }
 
 // unique returns a value that no other operation uses.
