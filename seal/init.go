@@ -70,7 +70,11 @@ func (s *Seal) Initialise(ctx context.Context, ledger Ledger, split Split) error
 	}
 	s.settleNew(ctx, ledger, p)
 	s.log.Info("initialised: the root key is split among the Keepers", "cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
-	return s.install(k, ticket)
+	// Settling can take long. Keys that are in use came from the Keepers since, and are not older.
+	if err := s.installIf(k, ticket, func(*keys) bool { return false }); !errors.Is(err, ErrStaleState) {
+		return err
+	}
+	return nil
 }
 
 // free refuses Keepers that hold shares of another cluster. It runs before any Keeper gets a share.

@@ -88,7 +88,8 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r Rekeying) error {
 	}
 	s.settleNew(ctx, ledger, p)
 	s.log.Info("rekeyed: a new root key is split among the Keepers", "cluster", cluster.String(), "shares", r.Shares, "threshold", r.Threshold)
-	if err := s.install(k, ticket); err != nil {
+	// Settling can take long. Keys of any other set came from the Keepers since, and are not older.
+	if err := s.installIf(k, ticket, func(inUse *keys) bool { return inUse.set.ID == p.supersedes }); errors.Is(err, ErrSealed) {
 		s.log.Info("sealed while rekeying; the new root key comes from the Keepers", "error", err)
 	}
 	return nil
