@@ -125,7 +125,7 @@ func (c *Custody) proveHere(ctx context.Context, set [16]byte) (proof, error) {
 	switch l, err := c.keepers.lookSince(ctx, c.now()); {
 	case err != nil:
 		return proof{Others: err.Error()}, nil
-	case l.wasSealed() || l.set.ID != set:
+	case !l.hasProofs() || l.set.ID != set:
 		return proof{Others: "the keys changed in this moment"}, nil
 	default:
 		return proof{seal.Count(l.reports), seal.Describe(l.reports)}, nil
