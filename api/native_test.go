@@ -312,6 +312,8 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 	calls := map[string]func(*client.Client) error{
 		"read":   func(c *client.Client) error { _, err := c.List(ctx, client.ListRequest{}); return err },
 		"change": func(c *client.Client) error { _, err := c.Put(ctx, "a", map[string]string{"k": "v"}, nil); return err },
+		"health": func(c *client.Client) error { _, err := c.Health(ctx, 0); return err },
+		"status": func(c *client.Client) error { _, err := c.StatusOf(ctx, 0); return err },
 		"watch":  func(c *client.Client) error { _, err := c.Watch(ctx, client.WatchOptions{Path: "a"}); return err },
 		"stream": func(c *client.Client) error {
 			_, err := whole(c.EncryptStream(ctx, strings.NewReader("a")))

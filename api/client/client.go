@@ -332,9 +332,19 @@ func (c *Client) attempt(ctx context.Context, peer, method, route string, body [
 	return c.attemptWithin(ctx, limit, peer, method, route, body, writeID)
 }
 
+// attemptWithin asks one peer. If the SVID of the connection has ended, it asks once more on a new one.
 func (c *Client) attemptWithin(ctx context.Context, limit time.Duration, peer, method, route string, body []byte, writeID string) (status int, answer []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+	status, answer, err = c.exchange(ctx, peer, method, route, body, writeID)
+	if err == nil && status != http.StatusOK && c.refusal(status, answer).Reason == ReasonSVIDEnded {
+		return c.exchange(ctx, peer, method, route, body, writeID)
+	}
+	return status, answer, err
+}
+
+// exchange sends one request and reads its answer.
+func (c *Client) exchange(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, answer []byte, err error) {
 	var sent atomic.Bool // may have been sent; false without a connection
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
 	request, err := http.NewRequestWithContext(ctx, method, peer+route, bytes.NewReader(body))

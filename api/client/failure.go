@@ -37,7 +37,7 @@ var errNotSent = errors.New("no connection")
 
 // refusal returns the error of an answer. The end of a connection's SVID is no denial for the caller,
 // whose SVID has usually been renewed since: the next attempt makes a new connection.
-func (c *Client) refusal(status int, body []byte) error {
+func (c *Client) refusal(status int, body []byte) *secret.Error {
 	e := failure(status, body)
 	if e.Reason == ReasonSVIDEnded {
 		c.http.CloseIdleConnections() // they may have been made with the same SVID

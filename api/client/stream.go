@@ -158,7 +158,7 @@ func (s *stream) Read(p []byte) (int, error) {
 	s.progress.Add(int64(n))
 	if err != nil && err != io.EOF {
 		err = &secret.Error{Code: secret.CodeUnavailable, Cause: err,
-			Message: "the stream was broken off: what came is not all. The input is damaged or not of this cluster, or this identity has lost its right, or the peer was sealed or stopped"}
+			Message: "the stream was broken off: what came is not all. The input is damaged or not of this cluster, or this identity has lost its right, or the SVID of the connection has ended, or the peer was sealed or stopped"}
 	}
 	return n, err
 }
