@@ -107,7 +107,7 @@ HOURS ?= 2
 jepsen: build ## attack clusters of the real programs; under 5 minutes, alone on the machine
 	$(JEPSEN)
 
-jepsen-full: build bin/failpoints bin/previous ## every nemesis, three runs side by side; RESUME=true goes on where it was, SEED=n repeats
+jepsen-full: build bin/failpoints bin/previous ## every nemesis, most of them three side by side; RESUME=true goes on where it was, SEED=n repeats
 	$(JEPSEN) -tier full -length 30s -at-once 3 -pace 60ms $(NAMESPACES)
 
 jepsen-soak: build bin/failpoints ## two random harms at a time for HOURS hours

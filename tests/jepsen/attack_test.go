@@ -50,9 +50,9 @@ func TestWhatASilencedPeerMayAnswer(t *testing.T) {
 	}
 }
 
-func TestFloodsHarmNoOtherRun(t *testing.T) {
+func TestFloodsAndDisksRunAlone(t *testing.T) {
 	t.Parallel()
-	for name, want := range map[string]bool{"flood": true, "hostile": true, "kill-one+hostile": true, "kill-one": false} {
+	for name, want := range map[string]bool{"flood": true, "hostile": true, "kill-one+hostile": true, "disk-stall-leader": true, "kill-one": false} {
 		if isAlone(name) != want {
 			t.Errorf("%s runs alone: %t", name, !want)
 		}

@@ -169,27 +169,30 @@ func (s *suite) exit() int {
 	return 0
 }
 
+// each attacks with each nemesis. Those that need the machine alone come last, so that none of them
+// waits for a long run of another.
 func (s *suite) each(ctx context.Context, names []string) {
 	var wait sync.WaitGroup
 	places := make(chan struct{}, s.atOnce)
 	for i, name := range names {
+		if isAlone(name) {
+			continue
+		}
 		places <- struct{}{}
 		if ctx.Err() != nil {
 			break
-		}
-		alone := isAlone(name)
-		if alone {
-			wait.Wait()
 		}
 		wait.Go(func() {
 			s.run(ctx, name, s.seed+uint64(i))
 			<-places
 		})
-		if alone {
-			wait.Wait()
-		}
 	}
 	wait.Wait()
+	for i, name := range names {
+		if isAlone(name) && ctx.Err() == nil {
+			s.run(ctx, name, s.seed+uint64(i))
+		}
+	}
 }
 
 // isAlone reports whether no other run may share the machine with this nemesis.

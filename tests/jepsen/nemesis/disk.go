@@ -89,7 +89,7 @@ func disks() []Nemesis {
 		}},
 	}
 	for i := range list {
-		list[i].Privileged = true
+		list[i].Privileged, list[i].Alone = true, true
 		list[i].Prepare = func(o *harness.Options) { o.Disks, o.Supervise = true, true }
 	}
 	return list

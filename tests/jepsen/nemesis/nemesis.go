@@ -95,7 +95,7 @@ type Nemesis struct {
 	// Privileged means that the nemesis needs root.
 	Privileged bool
 	// Alone means that no other run may share the machine. One process carries the packets and serves
-	// the disks of all runs. So a flood stalls the disks of other runs, and other runs add to a delay.
+	// the disks of all runs. So other runs add to a delay, and stall disks that have no fault.
 	Alone bool
 	// Workloads are the only workloads that are possible during the fault. nil means all usual
 	// ones.
