@@ -639,7 +639,8 @@ func TestClientRefusesInvalidUTF8(t *testing.T) {
 // FuzzDecode checks that every accepted body can be read in only one way.
 func FuzzDecode(f *testing.F) {
 	for _, s := range []string{``, `{}`, `{"path":"a","values":{"k":"v"}}`, `{"path":"a","PATH":"b"}`, `{"a":[{"b":1},{"b":2}]}`, `{"k":"\ud83d\udd11"}`,
-		`{"k":"\ud800"}`, `{"values":{"a":"1","A":"2"}}`, `[[[[[[[[[[`, `{"a":1}{}`, `nul`, `{"operations":[{"op":"put","path":"a","values":{"a":"1","A":"2"}},{"op":"purge","OP":"put"}]}`, "{\"\xff\":1}", `{"ver\u017fions":[],"versions":[]}`, `{"\\u":"\\ud800"}`} {
+		`{"k":"\ud800"}`, `{"values":{"a":"1","A":"2"}}`, `[[[[[[[[[[`, `{"a":1}{}`, `nul`, `{"operations":[{"op":"put","path":"a","values":{"a":"1","A":"2"}},{"op":"purge","OP":"put"}]}`, "{\"\xff\":1}", `{"ver\u017fions":[],"versions":[]}`, `{"\\u":"\\ud800"}`,
+		`{"values":{"a":"&","0":"0"}}`, `{"values":{"<":["<>\u0026` + "\u2028" + `"]}}`} {
 		f.Add([]byte(s), true)
 		f.Add([]byte(s), false)
 	}
@@ -665,8 +666,9 @@ func FuzzDecode(f *testing.F) {
 		if !json.Valid(body) {
 			t.Fatal("what is not JSON was decoded")
 		}
-		// Decoding is lossless: encoding and decoding again gives the same value.
-		again, err := json.Marshal(put)
+		// Decoding is lossless: encoding and decoding again gives the same value. A value keeps its
+		// text, so json.Marshal does not serve here: it writes & as \u0026.
+		again, err := api.Marshal(put)
 		if err != nil {
 			t.Fatal(err)
 		}
