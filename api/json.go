@@ -248,11 +248,5 @@ func marshal(v any) ([]byte, error) {
 	case *wireMetadata:
 		return encodeWireMetadata(answer)
 	}
-	var b bytes.Buffer
-	encoder := json.NewEncoder(&b)
-	encoder.SetEscapeHTML(false)
-	if err := encoder.Encode(v); err != nil {
-		return nil, err
-	}
-	return bytes.TrimSuffix(b.Bytes(), []byte("\n")), nil
+	return secret.EncodeJSON(v)
 }

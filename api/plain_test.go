@@ -3,8 +3,12 @@ package api_test
 import (
 	"bytes"
 	"encoding/json"
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"reflect"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,9 +26,9 @@ var (
 // The requests that clients send most, and the answers, do not pass through encoding/json. That would take
 // ten times as long, and more allocations.
 func TestPlainFormsAreKnown(t *testing.T) {
-	get, _ := json.Marshal(plainGet)
-	old, _ := json.Marshal(client.PathRequest{Path: "a", Version: 7})
-	put, _ := json.Marshal(plainPut)
+	get := sent(t, func(c *client.Client) { c.Get(t.Context(), "tenants/a&b/db/creds", 0) })
+	old := sent(t, func(c *client.Client) { c.Get(t.Context(), "a", 7) })
+	put := sent(t, func(c *client.Client) { c.PutValues(t.Context(), plainPut.Path, plainPut.Values, nil) })
 	for what, x := range map[string]struct {
 		most float64
 		do   func() error
@@ -39,6 +43,26 @@ func TestPlainFormsAreKnown(t *testing.T) {
 			t.Errorf("%s: %.0f allocations, %v", what, n, err)
 		}
 	}
+}
+
+// sent returns the body of the last request that the Go client sends for a call.
+func sent(t *testing.T, call func(*client.Client)) []byte {
+	t.Helper()
+	var last atomic.Value
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		last.Store(body)
+		w.Header().Set(client.HeaderIndex, "1")
+		io.WriteString(w, `{"values":{}}`)
+	}))
+	defer server.Close()
+	c, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	call(c)
+	return last.Load().([]byte)
 }
 
 // FuzzPlainRequests checks that white space, with which encoding/json reads a request, changes nothing.

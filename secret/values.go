@@ -329,13 +329,22 @@ func quote(text string) string {
 	return `"` + text + `"`
 }
 
-// encode returns a text, or a list of texts, as JSON. It does not escape HTML.
+// encode returns a text, or a list of texts, as JSON.
 func encode(v any) []byte {
+	text, _ := EncodeJSON(v) // texts can always be encoded
+	return text
+}
+
+// EncodeJSON returns v as compact JSON. Use it instead of json.Marshal for what users wrote:
+// json.Marshal writes each &, < and > as an escape of six bytes, also inside a Value.
+func EncodeJSON(v any) ([]byte, error) {
 	var b bytes.Buffer
 	encoder := json.NewEncoder(&b)
 	encoder.SetEscapeHTML(false)
-	_ = encoder.Encode(v) // texts can always be encoded
-	return bytes.TrimSuffix(b.Bytes(), []byte("\n"))
+	if err := encoder.Encode(v); err != nil {
+		return nil, err
+	}
+	return bytes.TrimSuffix(b.Bytes(), []byte("\n")), nil
 }
 
 // Faithful reports whether JSON decoding changes no string of text: text is valid UTF-8, and no \u

@@ -125,7 +125,7 @@ func (c *Client) Peers() []string { return c.peers }
 
 // alter sends a change that needs no write id, because it may be repeated; see calls for maybe.
 func (c *Client) alter(ctx context.Context, route string, request any) (maybe bool, err error) {
-	body, err := json.Marshal(request)
+	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return false, err
 	}
@@ -133,7 +133,7 @@ func (c *Client) alter(ctx context.Context, route string, request any) (maybe bo
 }
 
 func read[A any](ctx context.Context, c *Client, route string, request any) (answer A, err error) {
-	body, err := json.Marshal(request)
+	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return answer, err
 	}
@@ -141,10 +141,8 @@ func read[A any](ctx context.Context, c *Client, route string, request any) (ans
 }
 
 func change[A any](ctx context.Context, c *Client, route string, request any) (answer A, err error) {
-	var body bytes.Buffer
-	encoder := json.NewEncoder(&body)
-	encoder.SetEscapeHTML(false) // values stay as they are
-	if err := encoder.Encode(request); err != nil {
+	body, err := secret.EncodeJSON(request)
+	if err != nil {
 		return answer, err
 	}
 	ctx, cancel := c.patient(ctx)
@@ -154,7 +152,7 @@ func change[A any](ctx context.Context, c *Client, route string, request any) (a
 			return answer, err
 		}
 	}
-	return answer, c.call(ctx, http.MethodPost, route, body.Bytes(), &answer, c.newWriteID())
+	return answer, c.call(ctx, http.MethodPost, route, body, &answer, c.newWriteID())
 }
 
 // newWriteID returns a write id for a change of which nothing has been sent.

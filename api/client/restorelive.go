@@ -79,7 +79,7 @@ type RecordChanges struct {
 // outdated. Its Reason and message say more, and nothing was changed. After CodeUnknown, repeat
 // the call with the same code.
 func (c *Client) RestoreArchive(ctx context.Context, q RestoreArchiveRequest, progress func(RestoreLine)) (RestorePlan, error) {
-	body, err := json.Marshal(q)
+	body, err := secret.EncodeJSON(q)
 	if err != nil {
 		return RestorePlan{}, err
 	}

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"net/http"
 	"net/url"
 
@@ -23,7 +22,7 @@ const (
 
 // Wire calls a route of the SPIKE protocol, and decodes the answer into answer.
 func (c *Client) Wire(ctx context.Context, route, action string, request, answer any) error {
-	body, err := json.Marshal(request)
+	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return err
 	}

@@ -112,7 +112,7 @@ func (w *Watcher) Next(ctx context.Context) ([]Event, error) {
 
 // poll asks the peers until one answers.
 func (w *Watcher) poll(ctx context.Context) (answer WatchAnswer, err error) {
-	body, err := json.Marshal(w.request)
+	body, err := secret.EncodeJSON(w.request)
 	if err != nil {
 		return answer, err
 	}
