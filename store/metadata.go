@@ -40,6 +40,7 @@ const (
 	maxCustomKeys       = 64
 	maxCustomKeyBytes   = 128
 	maxCustomValueBytes = 512
+	maxCustomBytes      = fsm.MaxCustom - 1<<10 // of all of it as JSON; the rest is room for encryption
 )
 
 // GetMetadata returns the metadata of a secret. In the SPIKE protocol, it returns CodeNotFound in the same
@@ -169,7 +170,11 @@ func (s *Store) configured(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Op
 		return nil, secret.Invalid("custom", "the metadata of a secret has at most 64 keys")
 	}
 	if len(custom) > 0 {
-		o.Custom, err = json.Marshal(custom)
+		o.Custom, err = secret.EncodeJSON(custom)
+	}
+	if len(o.Custom) > maxCustomBytes {
+		return nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "custom",
+			Message: "the metadata of a secret has at most 63 KiB as JSON, in which a quote or a backslash takes two bytes"}
 	}
 	return o, err
 }

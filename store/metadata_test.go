@@ -2,9 +2,11 @@ package store_test
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -78,6 +80,35 @@ func TestMetadataOfASecret(t *testing.T) {
 	}
 	_, err = w.PutMetadata(ctx, web, "a/b", store.MetadataChange{CASRequired: ptr(false)})
 	wantCode(t, err, secret.CodeDenied)
+}
+
+// Custom metadata may be at all its limits at once. Only quotes and backslashes can make it too
+// large, and the state machine accepts all that is not.
+func TestLargestCustomMetadata(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	const all = 64 * 512                      // bytes of the values
+	const spare = 63<<10 - 64*(128+512+6) - 1 // bytes left for escapes
+	for i, x := range []struct {
+		character string
+		times     int
+		want      secret.Code
+	}{{"x", all, ""}, {"&", all, ""}, {"<", all, ""}, {`"`, spare, ""}, {`"`, spare + 1, secret.CodeTooLarge}, {`\`, all, secret.CodeTooLarge}} {
+		text := strings.Repeat(x.character, x.times) + strings.Repeat("x", all-x.times)
+		change, want := map[string]*string{}, map[string]string{}
+		for n := range 64 {
+			key, value := fmt.Sprintf("%0128d", n), text[n*512:][:512]
+			change[key], want[key] = &value, value
+		}
+		path := fmt.Sprint("a/", i)
+		_, err := w.PutMetadata(ctx, su, path, store.MetadataChange{Custom: change})
+		if secret.CodeOf(err) != x.want {
+			t.Errorf("%d times %s: %v", x.times, x.character, err)
+		}
+		if m, getErr := w.GetMetadata(ctx, su, path, 0); err == nil && !maps.Equal(m.Custom, want) {
+			t.Errorf("%d times %s: %d keys came back: %v", x.times, x.character, len(m.Custom), getErr)
+		}
+	}
 }
 
 // The leader deletes versions whose time has come, and no others.
