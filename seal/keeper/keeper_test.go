@@ -244,6 +244,7 @@ func TestSpikeWire(t *testing.T) {
 		{"31 numbers", boot, "/v1/store/contribute", `{"shard":[` + strings.TrimPrefix(numbers, "1,") + `]}`, 400, `{"err":"api_bad_request"}`},
 		{"256 in it", boot, "/v1/store/contribute", `{"shard":[` + strings.TrimSuffix(numbers, "255") + `256]}`, 400, `{"err":"api_bad_request"}`},
 		{"twice", boot, "/v1/store/contribute", `{"shard":[` + numbers + `],"Shard":[` + numbers + `]}`, 400, `{"err":"api_bad_request"}`},
+		{"twice, with a long s", boot, "/v1/store/contribute", `{"shard":[` + numbers + `],"\u017fhard":[` + numbers + `]}`, 400, `{"err":"api_bad_request"}`},
 		{"bad JSON", boot, "/v1/store/contribute", `{"shard":`, 400, `{"err":"api_bad_request"}`},
 		{"too long", boot, "/v1/store/contribute", `{"pad":"` + strings.Repeat("x", 5000) + `"}`, 400, `{"err":"api_bad_request"}`},
 		{"contribution, with a field it does not know", boot, "/v1/store/contribute", `{"x":{"y":[1]},"shard":[` + numbers + `]}`, 200, `{}`},

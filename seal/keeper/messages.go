@@ -243,7 +243,7 @@ func inspect(body []byte) (top []string, err error) {
 		}
 		if name, ok := token.(string); ok && len(stack) > 0 && stack[len(stack)-1].key {
 			at := &stack[len(stack)-1]
-			folded := strings.ToLower(name)
+			folded := strings.ToLower(strings.ToUpper(name)) // encoding/json also takes U+017F for an s
 			if at.seen[folded] {
 				return nil, errBadRequest
 			}
@@ -349,11 +349,11 @@ func statusAnswer(s Status) []byte {
 // Keeper may lie, the status is bounded and printable on a terminal, and no decision depends on it.
 func parseStatus(b []byte) (Status, error) {
 	var w statusWire
-	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxSlots || len(w.Askers) > maxAskers || !printable(w.Version) {
+	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxSlots || len(w.Askers) > maxAskers || !printable(w.Version) || !encodable(w.Started) {
 		return Status{}, errBadAnswer
 	}
 	for _, a := range w.Askers {
-		if !printable(a.Peer) || !printable(a.Op) {
+		if !printable(a.Peer) || !printable(a.Op) || !encodable(a.Last) {
 			return Status{}, errBadAnswer
 		}
 	}
@@ -367,6 +367,13 @@ func parseStatus(b []byte) (Status, error) {
 // printable reports whether s is short and has only visible ASCII characters.
 func printable(s string) bool {
 	return len(s) <= 256 && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
+}
+
+// encodable reports whether Go can write t as JSON. It reads more times than it writes, and one
+// such time would spoil the whole answer in which a peer passes it on.
+func encodable(t time.Time) bool {
+	_, err := t.MarshalJSON()
+	return err == nil
 }
 
 // maxSlots bounds the slots in an answer: one current, and the pending ones.

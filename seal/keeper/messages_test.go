@@ -195,6 +195,8 @@ func FuzzAnswers(f *testing.F) {
 	f.Add(statusAnswer(Status{Version: "v1", Started: time.Unix(1, 0).UTC(), Slots: []HeldSlot{{someSlot, true}},
 		Askers: []Asking{{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()}}}))
 	f.Add([]byte(`{"slots":[{}]}`))
+	f.Add([]byte(`{"started":"2000-01-01T00:00:00+24:00"}`))
+	f.Add([]byte(`{"askers":[{"last":"2000-01-01T00:00:00+24:00"}]}`))
 	f.Add([]byte("{\"version\":\"\\u001b[2J\"}"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if proof, err := parseProof(b); err == nil {
