@@ -290,7 +290,7 @@ func Properties(values secret.Values) ([]byte, error) {
 	}
 	read, err := parseProperties(b.Bytes())
 	for key, value := range values {
-		if err != nil || read[key].Text() != value.Text() {
+		if got, ok := read[key]; err != nil || !ok || got.Text() != value.Text() {
 			return nil, fmt.Errorf("%q has a character that a properties file cannot hold", key)
 		}
 	}

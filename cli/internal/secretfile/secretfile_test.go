@@ -89,6 +89,7 @@ func TestWrite(t *testing.T) {
 func FuzzWrite(f *testing.F) {
 	for _, text := range []string{"", "x", " x ", "it's", `a\nb`, "a\nb\r\n", "é", "🔑", "yes", "0123", "1:30", "null", "~", "a # b", "$HOME", "#", "=", "%", "\u2028", "\x00", "- a", "*x", "\t", "\\", "\"", "\u0085", "\ufeff"} {
 		f.Add("key", text)
+		f.Add(text, "")
 	}
 	f.Add("<<", "<<")
 	f.Fuzz(func(t *testing.T, key, text string) {
