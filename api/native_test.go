@@ -14,6 +14,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -640,7 +641,7 @@ func TestClientRefusesInvalidUTF8(t *testing.T) {
 func FuzzDecode(f *testing.F) {
 	for _, s := range []string{``, `{}`, `{"path":"a","values":{"k":"v"}}`, `{"path":"a","PATH":"b"}`, `{"a":[{"b":1},{"b":2}]}`, `{"k":"\ud83d\udd11"}`,
 		`{"k":"\ud800"}`, `{"values":{"a":"1","A":"2"}}`, `[[[[[[[[[[`, `{"a":1}{}`, `nul`, `{"operations":[{"op":"put","path":"a","values":{"a":"1","A":"2"}},{"op":"purge","OP":"put"}]}`, "{\"\xff\":1}", `{"ver\u017fions":[],"versions":[]}`, `{"\\u":"\\ud800"}`,
-		`{"values":{"a":"&","0":"0"}}`, `{"values":{"<":["<>\u0026` + "\u2028" + `"]}}`} {
+		`{"x":{"values":{"a":1,"a":2}}}`, `{"values":{"values":{"a":1,"a":2}}}`, `{"values":{"a":"&","0":"0"}}`, `{"values":{"<":["<>\u0026` + "\u2028" + `"]}}`} {
 		f.Add([]byte(s), true)
 		f.Add([]byte(s), false)
 	}
@@ -684,7 +685,7 @@ func FuzzDecode(f *testing.F) {
 				t.Fatalf("%s: %+v became %+v", body, put, second)
 			}
 		}
-		// No key occurs twice anywhere, according to a separate check.
+		// No key occurs twice, according to a separate check.
 		walk := json.NewDecoder(bytes.NewReader(body))
 		walk.UseNumber()
 		if twice(walk) {
@@ -693,8 +694,10 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// twice reports whether the next value has a duplicate key.
-func twice(d *json.Decoder) bool {
+// twice reports whether the next value has a duplicate key. The keys in path lead to the value.
+// Values below another field do not count: a put has none there, so nobody reads them.
+func twice(d *json.Decoder, path ...string) bool {
+	unread := slices.IndexFunc(path, func(key string) bool { return strings.EqualFold(key, "values") }) > 0
 	token, err := d.Token()
 	if err != nil {
 		return false
@@ -704,18 +707,18 @@ func twice(d *json.Decoder) bool {
 	case json.Delim('{'):
 		for d.More() {
 			key, _ := d.Token()
-			if keys[key.(string)] {
+			if keys[key.(string)] && !unread {
 				return true
 			}
 			keys[key.(string)] = true
-			if twice(d) {
+			if twice(d, append(path, key.(string))...) {
 				return true
 			}
 		}
 		d.Token()
 	case json.Delim('['):
 		for d.More() {
-			if twice(d) {
+			if twice(d, path...) {
 				return true
 			}
 		}

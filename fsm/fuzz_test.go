@@ -14,7 +14,7 @@ import (
 
 // FuzzApply gives random bytes to a machine with all kinds of records, and to a second one. Neither
 // may panic. Both must return a decodable result and have equal states. The state may change only
-// if the result is OK.
+// if the result is OK, or a refusal that the machine keeps under a write id.
 func FuzzApply(f *testing.F) {
 	m, a, gone, p := ready(f)
 	for _, c := range []*fsmpb.Command{found(nil), with(1, 2, put("a", a, 3, "x")), del("a", a, 1, 0), undel("gone", gone),
@@ -29,6 +29,10 @@ func FuzzApply(f *testing.F) {
 	want(f, do(f, twin, drill(7, "")), fsmpb.Code_OK)
 	for _, c := range []*fsmpb.Command{replace(1, "sealed keyring", "x", 2), reseal(resealed("a", a, 1, "x"), resealed("a", a, 2, "y")), resealPolicy("p", p, "x"),
 		abandon(2), commitFor(2, 9), drill(8, "why"), drill(7, ""), putSettings(twin.View().SettingsRevision(), &fsmpb.Settings{Archive: &fsmpb.ArchiveCare{DrillSeconds: new(uint64), Daily: 7}})} {
+		f.Add(encode(f, c))
+	}
+	for _, c := range []*fsmpb.Command{with(1, 2, refusal("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"), recovery(1), raise(2),
+		configure("a", a, &fsmpb.Operation{MaxVersions: 1, DeleteAfter: 1, Custom: []byte("x")})} {
 		f.Add(encode(f, c))
 	}
 	from := archived(f).View()
@@ -65,10 +69,11 @@ func FuzzApply(f *testing.F) {
 				t.Fatal("results differ")
 			}
 			r, err := fsm.DecodeResult(raw[i])
-			if err != nil || r.Code == fsmpb.Code_CODE_UNSPECIFIED || (r.Code == fsmpb.Code_OK) != (r.Current == nil) {
+			kept := r.GetCode() == fsmpb.Code_OK || r.GetCode() == fsmpb.Code_REFUSED
+			if err != nil || r.Code == fsmpb.Code_CODE_UNSPECIFIED || kept != (r.Current == nil) {
 				t.Fatal(r, err)
 			}
-			changed = changed || r.Code == fsmpb.Code_OK
+			changed = changed || kept
 		}
 		if _, after := m.View().Hashes(); !changed && after != before {
 			t.Fatal("a rejection changed the state")

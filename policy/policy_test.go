@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"pgregory.net/rapid"
 
@@ -318,7 +319,8 @@ func BenchmarkWorstPolicy(b *testing.B) {
 // A regular expression is accepted only if it is valid on its own. It then matches exactly the
 // same whole names as with Go's own grouping.
 func FuzzRegexpMatchesWholeNames(f *testing.F) {
-	for _, s := range [][2]string{{"a|b", "ab"}, {"a)|(b", "xb"}, {"^a$|^b$", "b"}, {"(?m)^a$", "x\na"}, {`\Qa`, "a"}, {"a$|b", "ba"}, {"(?i)^A", "ab"}, {"", ""}} {
+	for _, s := range [][2]string{{"a|b", "ab"}, {"a)|(b", "xb"}, {"^a$|^b$", "b"}, {"(?m)^a$", "x\na"}, {`\Qa`, "a"}, {"a$|b", "ba"}, {"(?i)^A", "ab"}, {"", ""},
+		{"\ufffd", "\xff"}, {`\x{d800}`, "\ufffd"}} {
 		f.Add(s[0], s[1])
 	}
 	f.Fuzz(func(t *testing.T, text, name string) {
@@ -334,7 +336,11 @@ func FuzzRegexpMatchesWholeNames(f *testing.F) {
 		if err != nil {
 			return // too large once the anchors are added
 		}
-		if got := policy.NewSet(c).Decide(app(web), secret.Read, secret.Path(name)).Allowed; got != whole.MatchString(name) {
+		got := policy.NewSet(c).Decide(app(web), secret.Read, secret.Path(name)).Allowed
+		if !got && strings.ContainsRune(name, utf8.RuneError) {
+			return // Go takes invalid bytes and half characters for U+FFFD. A policy compares bytes, and may deny.
+		}
+		if got != whole.MatchString(name) {
 			t.Fatalf("%q on %q: allowed %v", text, name, got)
 		}
 		shown := regexp.MustCompile(policy.ToWire(p.Path))

@@ -155,6 +155,7 @@ func echo(w http.ResponseWriter, r *http.Request) {
 		case name == "status" && err == nil && status >= 200 && status <= 999 && status != http.StatusNotModified:
 			w.WriteHeader(status)
 			w.Header().Set("Late", "and so not sent")
+		case name == "Content-Length" && strings.ContainsAny(value, "+-"): // net/http sends the sign, which no client reads
 		case ok && (name == "Content-Length" || name == "Content-Type" || name == "Content-Encoding" || name == "Connection" && value == "close" || name == "X"):
 			w.Header().Set(name, value+"\r\nX: injected")
 			w.Header().Set(name, value)
@@ -209,7 +210,8 @@ var plain = []string{
 	with("User-Agent: Go-http-client/1.1\r\nContent-Type: application/json\r\nAccept-Encoding: gzip, deflate\r\nAccept: */*\r\nConnection: keep-alive\r\n"),
 	with("Do: unread\r\n"), with("Do: unread closed\r\n"), with("Do: early\r\n"), with("Do: empty\r\n"), with("Do: large\r\n"), with("Do: large exact\r\n"), with("Do: large early\r\n"),
 	with("Do: bytewise large\r\n"), with("Do: bytewise exact large\r\n"), with("Do: status=204\r\n"), with("Do: status=599\r\n"), with("Do: status=404 status=500\r\n"),
-	with("Do: Content-Length=1\r\n"), with("Do: Content-Length=99999\r\n"), with("Do: Content-Length=x\r\n"), with("Do: Content-Type=a/b X=y\r\n"),
+	with("Do: Content-Length=1\r\n"), with("Do: Content-Length=99999\r\n"), with("Do: Content-Length=x\r\n"), with("Do: Content-Length=+9999\r\n"),
+	with("Do: Content-Type=a/b X=y\r\n"),
 	with("Do: Connection=close\r\n"), with("Do: Connection=close unread\r\n"), with("Do: panic\r\n"), with("Do: abort\r\n"),
 }
 
