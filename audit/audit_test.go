@@ -71,6 +71,28 @@ func edit(t *testing.T, path string, change func([]byte) []byte) {
 	}
 }
 
+// A log reads every record that it has accepted. It refuses a longer one, and goes on.
+func TestLongestRecord(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	config := audit.Config{Dir: dir, Peer: "nexus-1", Now: func() time.Time { return time.Unix(1, 0) }}
+	log, err := audit.Open(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	length := 64 << 10
+	for length > 63<<10 && log.Append(audit.Record{Op: "secret.get", Detail: strings.Repeat("x", length)}, false) != nil {
+		length--
+	}
+	if err := log.Close(); err != nil || length == 63<<10 {
+		t.Fatalf("the longest detail has %d bytes: %v", length, err)
+	}
+	anchor := anchored(t, open(t, dir, 0))
+	if report := verify(t, dir, &anchor); len(report.Findings) != 0 {
+		t.Errorf("%+v", report)
+	}
+}
+
 func TestChainAcrossFilesAndRestarts(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

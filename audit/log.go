@@ -247,7 +247,10 @@ func (l *Log) append(r Record, durable bool) error {
 	if l.size >= l.cfg.FileBytes {
 		l.rotate("")
 	}
-	l.chain(r)
+	if !l.chain(r) {
+		l.mu.Unlock()
+		return fmt.Errorf("audit: a record of %s is longer than %d bytes", r.Op, maxLine)
+	}
 	if l.at.Count-l.anchored >= AnchorEvery {
 		select {
 		case l.due <- struct{}{}:
@@ -258,9 +261,9 @@ func (l *Log) append(r Record, durable bool) error {
 	return l.flush(durable)
 }
 
-// chain sets the number, the time and the hash of r, and adds r to the last chunk. The caller holds
-// mu.
-func (l *Log) chain(r Record) {
+// chain sets the number, the time and the hash of r, and adds r to the last chunk. It returns false,
+// and adds nothing, if readers would take so long a line for damage. The caller holds mu.
+func (l *Log) chain(r Record) bool {
 	r.Seq, r.Time, r.Peer = l.at.Count+1, l.cfg.Now().UTC(), l.cfg.Peer
 	r.Prev = hex.EncodeToString(l.at.Head[:])
 	if len(l.chunks) == 0 {
@@ -269,10 +272,15 @@ func (l *Log) chain(r Record) {
 	open := &l.chunks[len(l.chunks)-1]
 	before := len(open.bytes)
 	open.bytes = r.appendLine(open.bytes)
+	if len(open.bytes)-before >= maxLine {
+		open.bytes = open.bytes[:before]
+		return false
+	}
 	l.at = Anchor{r.Seq, sha256.Sum256(open.bytes[before:])}
 	open.bytes = append(open.bytes, '\n')
 	l.pending += len(open.bytes) - before
 	l.size += int64(len(open.bytes) - before)
+	return true
 }
 
 // rotate begins a new file, with an opening record. The caller holds mu.

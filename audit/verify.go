@@ -18,7 +18,7 @@ import (
 	"time"
 )
 
-// maxLine bounds the length of a record when reading.
+// maxLine bounds the length of a record with its newline, for writers and readers alike.
 const maxLine = 64 << 10
 
 // Kinds of findings.

@@ -149,6 +149,9 @@ func TestRefusals(t *testing.T) {
 		}
 		return identity.New(svid, x509bundle.NewSet(a.Bundle()))
 	}
+	long := func(bytes int) *tls.Config {
+		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).Client(anyone)
+	}
 	noCert := server.Client(anyone)
 	noCert.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &tls.Certificate{}, nil }
 	old := offline(a, "/workload/web", time.Hour).Client(anyone)
@@ -165,6 +168,7 @@ func TestRefusals(t *testing.T) {
 		{"same domain name, other authority", server.Server(anyone), offline(twin, "/workload/web", time.Hour).Client(anyone)},
 		{"expired client", server.Server(anyone), offline(a, "/workload/web", -time.Minute).Client(anyone)},
 		{"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).Server(anyone), offline(a, "/workload/web", time.Hour).Client(anyone)},
+		{"id of 2,049 bytes", server.Server(anyone), long(2049)},
 		{"server says no", server.Server(deny), offline(a, "/workload/web", time.Hour).Client(anyone)},
 		{"server names nobody", server.Server(nil), offline(a, "/workload/web", time.Hour).Client(anyone)},
 		{"client says no", server.Server(anyone), offline(a, "/workload/web", time.Hour).Client(deny)},
@@ -180,6 +184,11 @@ func TestRefusals(t *testing.T) {
 			}
 		})
 	}
+	t.Run("id of 2,048 bytes", func(t *testing.T) {
+		if _, _, srvErr, cliErr := handshake(t, server.Server(anyone), long(2048)); srvErr != nil || cliErr != nil {
+			t.Fatal(srvErr, cliErr)
+		}
+	})
 	t.Run("TLS 1.2 elsewhere", func(t *testing.T) {
 		if _, _, srvErr, cliErr := handshake(t, server.Server(anyone), tls12); srvErr != nil || cliErr != nil {
 			t.Fatal(srvErr, cliErr)

@@ -75,6 +75,10 @@ func TLS13(c *tls.Config) *tls.Config {
 	return c
 }
 
+// maxIDBytes is the longest SPIFFE id that the standard asks a reader to accept. Audit records and
+// logs hold the ids of callers.
+const maxIDBytes = 2048
+
 // verifier returns a function that checks the peer's chain. It is for VerifyConnection, which
 // would also run on a resumed session, unlike VerifyPeerCertificate.
 func (s *Source) verifier(authorize func(spiffeid.ID) error) func(tls.ConnectionState) error {
@@ -82,6 +86,9 @@ func (s *Source) verifier(authorize func(spiffeid.ID) error) func(tls.Connection
 		id, _, err := x509svid.Verify(cs.PeerCertificates, s.bundles)
 		if err != nil {
 			return fmt.Errorf("identity: peer refused: %w", err)
+		}
+		if len(id.String()) > maxIDBytes {
+			return fmt.Errorf("identity: peer refused: its SPIFFE id is longer than %d bytes", maxIDBytes)
 		}
 		if authorize == nil {
 			return fmt.Errorf("identity: peer %s refused: no identity is authorised here", id)
