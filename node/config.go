@@ -301,6 +301,9 @@ func (c *Config) keepers() ([]keeperAddress, error) {
 		if !strings.HasPrefix(url, "https://") || spiffeid.ValidatePathSegment(name) != nil || seen[name] {
 			return nil, c.wrong("keepers", "%q is not NAME=https://HOST:PORT, or its name is there twice", item)
 		}
+		if len(name) > fsm.MaxPeer {
+			return nil, c.wrong("keepers", "the name of a Keeper has at most %d bytes", fsm.MaxPeer)
+		}
 		seen[name] = true
 		list = append(list, keeperAddress{name, url})
 	}

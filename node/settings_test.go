@@ -29,6 +29,7 @@ func TestWrongSettings(t *testing.T) { // not parallel: the cli package writes a
 		{"peers", "a", "ID=HOST:PORT"},
 		{"join", "b:1", "ID=HOST:PORT"},
 		{"keepers", "k=http://a", "NAME=https://HOST:PORT"},
+		{"keepers", strings.Repeat("k", 256) + "=https://a:1", "at most 255 bytes"},
 		{"keeper-interval", "5", "duration"},
 		{"advertise", "here", "HOST:PORT"},
 		{"shared-addresses", "10.0.0.1", "network"},
