@@ -269,32 +269,37 @@ func Properties(values secret.Values) ([]byte, error) {
 	if err := noBytes(values, "a properties file"); err != nil {
 		return nil, err
 	}
+	var file []byte
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		line, ok := property(key, values[key].Text())
+		if !ok {
+			return nil, fmt.Errorf("%q has a character that a properties file cannot hold", key)
+		}
+		file = append(file, line...)
+	}
+	return file, nil
+}
+
+// property returns one line of a properties file, and whether it is read back as it was given.
+func property(key, text string) (line []byte, ok bool) {
 	p := properties.NewProperties()
 	p.DisableExpansion, p.WriteSeparator = true, "="
-	for _, key := range slices.Sorted(maps.Keys(values)) {
-		if _, _, err := p.Set(key, values[key].Text()); err != nil {
-			return nil, fmt.Errorf("%q cannot be written to a properties file", key)
-		}
+	if _, _, err := p.Set(key, text); err != nil {
+		return nil, false
 	}
 	var written strings.Builder
 	if _, err := p.Write(&written, properties.UTF8); err != nil {
-		return nil, err
+		return nil, false
 	}
-	var b bytes.Buffer
 	for _, r := range written.String() {
 		if r < utf8.RuneSelf {
-			b.WriteRune(r)
+			line = append(line, byte(r))
 		} else {
-			fmt.Fprintf(&b, `\u%04x`, r)
+			line = fmt.Appendf(line, `\u%04x`, r)
 		}
 	}
-	read, err := parseProperties(b.Bytes())
-	for key, value := range values {
-		if got, ok := read[key]; err != nil || !ok || got.Text() != value.Text() {
-			return nil, fmt.Errorf("%q has a character that a properties file cannot hold", key)
-		}
-	}
-	return b.Bytes(), nil
+	read, err := parseProperties(line)
+	return line, err == nil && maps.Equal(read.Texts(), map[string]string{key: text})
 }
 
 // YAML returns the values as a YAML mapping, which Spring reads, too.

@@ -77,6 +77,12 @@ func TestWrite(t *testing.T) {
 			t.Errorf("%s", got)
 		}
 	}
+	for _, bad := range []string{"a", "b", "c"} {
+		values := secret.Texts(map[string]string{"a": "x", "b": "x", "c": "x", bad: "\ufffd"})
+		if _, err := secretfile.Properties(values); err == nil || !strings.HasPrefix(err.Error(), `"`+bad) {
+			t.Errorf("%s is at fault: %v", bad, err)
+		}
+	}
 	if _, err := secretfile.Kubernetes("Web", secrets); err == nil {
 		t.Error("a name that is none")
 	}
