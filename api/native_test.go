@@ -695,7 +695,7 @@ func FuzzDecode(f *testing.F) {
 }
 
 // twice reports whether the next value has a duplicate key. The keys in path lead to the value.
-// Values below another field do not count: a put has none there, so nobody reads them.
+// Values below another field do not count: a put has none there, so the server does not read them.
 func twice(d *json.Decoder, path ...string) bool {
 	unread := slices.IndexFunc(path, func(key string) bool { return strings.EqualFold(key, "values") }) > 0
 	token, err := d.Token()

@@ -13,8 +13,8 @@ import (
 )
 
 // FuzzApply gives random bytes to a machine with all kinds of records, and to a second one. Neither
-// may panic. Both must return a decodable result and have equal states. The state may change only
-// if the result is OK, or a refusal that the machine keeps under a write id.
+// may panic. Both must return a decodable result and have equal states. The data may change only
+// if the result is OK. The rest of the state also changes when it keeps a refusal under a write id.
 func FuzzApply(f *testing.F) {
 	m, a, gone, p := ready(f)
 	for _, c := range []*fsmpb.Command{found(nil), with(1, 2, put("a", a, 3, "x")), del("a", a, 1, 0), undel("gone", gone),
@@ -52,7 +52,7 @@ func FuzzApply(f *testing.F) {
 				t.Fatal(err)
 			}
 		}
-		_, before := m.View().Hashes()
+		dataBefore, before := m.View().Hashes()
 		index := m.View().Index() + 1
 		raw, err := m.Apply(index, 1, [][]byte{b, b})
 		raw2, err2 := twin.Apply(index, 1, [][]byte{bytes.Clone(b), b})
@@ -63,7 +63,7 @@ func FuzzApply(f *testing.F) {
 			return
 		}
 		equal(t, m.View(), twin.View())
-		changed := false
+		accepted, remembered := false, false
 		for i := range raw {
 			if !bytes.Equal(raw[i], raw2[i]) {
 				t.Fatal("results differ")
@@ -73,9 +73,9 @@ func FuzzApply(f *testing.F) {
 			if err != nil || r.Code == fsmpb.Code_CODE_UNSPECIFIED || kept != (r.Current == nil) {
 				t.Fatal(r, err)
 			}
-			changed = changed || kept
+			accepted, remembered = accepted || r.Code == fsmpb.Code_OK, remembered || kept
 		}
-		if _, after := m.View().Hashes(); !changed && after != before {
+		if data, after := m.View().Hashes(); !accepted && data != dataBefore || !remembered && after != before {
 			t.Fatal("a rejection changed the state")
 		}
 		// The accepted state must be restorable.

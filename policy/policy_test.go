@@ -320,7 +320,7 @@ func BenchmarkWorstPolicy(b *testing.B) {
 // same whole names as with Go's own grouping.
 func FuzzRegexpMatchesWholeNames(f *testing.F) {
 	for _, s := range [][2]string{{"a|b", "ab"}, {"a)|(b", "xb"}, {"^a$|^b$", "b"}, {"(?m)^a$", "x\na"}, {`\Qa`, "a"}, {"a$|b", "ba"}, {"(?i)^A", "ab"}, {"", ""},
-		{"\ufffd", "\xff"}, {`\x{d800}`, "\ufffd"}} {
+		{"\ufffd", "\xff"}, {`\x{d800}`, "\ufffd"}, {`^\x{d800}$`, "\ufffd"}} {
 		f.Add(s[0], s[1])
 	}
 	f.Fuzz(func(t *testing.T, text, name string) {
@@ -337,8 +337,10 @@ func FuzzRegexpMatchesWholeNames(f *testing.F) {
 			return // too large once the anchors are added
 		}
 		got := policy.NewSet(c).Decide(app(web), secret.Read, secret.Path(name)).Allowed
-		if !got && strings.ContainsRune(name, utf8.RuneError) {
-			return // Go takes invalid bytes and half characters for U+FFFD. A policy compares bytes, and may deny.
+		// Go's regexp takes an invalid byte for U+FFFD, where a policy compares bytes and may deny. It
+		// also disagrees with itself on whether a surrogate, such as \x{d800}, matches U+FFFD.
+		if strings.ContainsRune(name, utf8.RuneError) && (!got || strings.Contains(text, `\x{`)) {
+			return
 		}
 		if got != whole.MatchString(name) {
 			t.Fatalf("%q on %q: allowed %v", text, name, got)

@@ -40,7 +40,7 @@ const (
 	maxCustomKeys       = 64
 	maxCustomKeyBytes   = 128
 	maxCustomValueBytes = 512
-	maxCustomBytes      = fsm.MaxCustom - 1<<10 // of all of it as JSON; the rest is room for encryption
+	maxCustomBytes      = fsm.MaxCustom - 1<<10 // bytes of the metadata as JSON; 1 KiB is left for encryption
 )
 
 // GetMetadata returns the metadata of a secret. In the SPIKE protocol, it returns CodeNotFound in the same
@@ -174,7 +174,7 @@ func (s *Store) configured(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Op
 	}
 	if len(o.Custom) > maxCustomBytes {
 		return nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "custom",
-			Message: "the metadata of a secret has at most 63 KiB as JSON, in which a quote or a backslash takes two bytes"}
+			Message: "the metadata of a secret has at most 63 KiB as JSON, in which a quote or a backslash takes two bytes; remove or shorten a value"}
 	}
 	return o, err
 }

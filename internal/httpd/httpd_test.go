@@ -155,7 +155,7 @@ func echo(w http.ResponseWriter, r *http.Request) {
 		case name == "status" && err == nil && status >= 200 && status <= 999 && status != http.StatusNotModified:
 			w.WriteHeader(status)
 			w.Header().Set("Late", "and so not sent")
-		case name == "Content-Length" && strings.ContainsAny(value, "+-"): // net/http sends the sign, which no client reads
+		case name == "Content-Length" && strings.ContainsAny(value, "+-"): // net/http sends the sign, which Go's client refuses
 		case ok && (name == "Content-Length" || name == "Content-Type" || name == "Content-Encoding" || name == "Connection" && value == "close" || name == "X"):
 			w.Header().Set(name, value+"\r\nX: injected")
 			w.Header().Set(name, value)

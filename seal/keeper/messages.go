@@ -349,11 +349,11 @@ func statusAnswer(s Status) []byte {
 // Keeper may lie, the status is bounded and printable on a terminal, and no decision depends on it.
 func parseStatus(b []byte) (Status, error) {
 	var w statusWire
-	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxSlots || len(w.Askers) > maxAskers || !printable(w.Version) || !encodable(w.Started) {
+	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxSlots || len(w.Askers) > maxAskers || !printable(w.Version) || !canEncode(w.Started) {
 		return Status{}, errBadAnswer
 	}
 	for _, a := range w.Askers {
-		if !printable(a.Peer) || !printable(a.Op) || !encodable(a.Last) {
+		if !printable(a.Peer) || !printable(a.Op) || !canEncode(a.Last) {
 			return Status{}, errBadAnswer
 		}
 	}
@@ -369,9 +369,9 @@ func printable(s string) bool {
 	return len(s) <= 256 && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
 }
 
-// encodable reports whether Go can write t as JSON. It reads more times than it writes, and one
-// such time would spoil the whole answer in which a peer passes it on.
-func encodable(t time.Time) bool {
+// canEncode reports whether Go can write t as JSON. Go parses some times that it cannot write, such
+// as those with the offset +24:00. A peer's list of Keepers would fail with such a time in it.
+func canEncode(t time.Time) bool {
 	_, err := t.MarshalJSON()
 	return err == nil
 }
