@@ -200,8 +200,7 @@ func (b *Backup) retained(ctx context.Context, archive *snapshot.Archive, view *
 			verified[d.Object] = true
 		}
 	}
-	stay, drop = snapshot.Retain(list, keep, verified)
-	return stay, drop, nil
+	return archive.Retain(ctx, list, keep, verified)
 }
 
 func (b *Backup) pruneTo(ctx context.Context, view *fsm.View, result *client.Pruned) error {

@@ -23,6 +23,8 @@ func archiveError(err error) error {
 		return err
 	case errors.Is(err, snapshot.ErrNothing), errors.Is(err, snapshot.ErrNoKeyring):
 		return conflict("archive_nothing", err.Error())
+	case errors.Is(err, snapshot.ErrTimes):
+		return conflict("archive_times", err.Error())
 	case errors.As(err, &gap):
 		return conflict("archive_gap", err.Error())
 	case errors.Is(err, errRecord):

@@ -327,6 +327,11 @@ func (a *archivedState) decryptAll(ctx context.Context) error {
 		if err := open(replica.KindName, token, 0, s.Name); err != nil {
 			return err
 		}
+		if len(s.Custom) > 0 {
+			if err := open(replica.KindCustom, token, 0, s.Custom); err != nil {
+				return err
+			}
+		}
 		for _, v := range s.Versions {
 			if v.Destroyed {
 				continue

@@ -60,7 +60,7 @@ with @, or is -, comes from a file or from standard input.
 					&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
 					&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: as the cluster's settings say)"},
 					&cli.BoolFlag{Name: "cas-required", Usage: "refuse a 'put' without --cas; --cas-required=false allows it again"},
-					&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written from now on after this `DURATION`, such as 720h (0: never)"}},
+					&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written or undeleted from now on after this `DURATION`, such as 720h (0: never)"}},
 				Action: with(setMetadata)}}},
 		{Name: "delete", Usage: "delete versions so that they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
 			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo be rid of a secret, purge it.",
@@ -403,8 +403,8 @@ func setMetadata(c *cli.Context, dial dialer) error {
 		q.CASRequired = &required
 	}
 	if c.IsSet("delete-after") {
-		if c.Duration("delete-after") < 0 {
-			return usage("--delete-after is a time from now on")
+		if d := c.Duration("delete-after"); d < 0 || d%time.Second != 0 {
+			return usage("--delete-after is a number of whole seconds, like 720h or 90s; 0 means never")
 		}
 		seconds := uint64(c.Duration("delete-after") / time.Second)
 		q.DeleteAfterSeconds = &seconds

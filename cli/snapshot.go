@@ -306,7 +306,10 @@ func pruneArchive(c *cli.Context) error {
 		return remote(fmt.Errorf("nothing was deleted, because what would stay does not verify: %w", advised(err)))
 	}
 	list := verified.Objects
-	keep, drop := snapshot.Retain(list, policy, map[string]bool{verified.Name: true})
+	keep, drop, err := r.Archive.Retain(c.Context, list, policy, map[string]bool{verified.Name: true})
+	if err != nil {
+		return remote(err)
+	}
 	report := pruneReport{Verified: verified.Name, Kept: len(keep), Drop: []string{}}
 	for _, i := range drop {
 		report.Drop = append(report.Drop, i.Name)

@@ -96,8 +96,10 @@ type Config struct {
 
 	KeeperInterval time.Duration // time between two refills of the Keepers
 	KeyMaxAge      time.Duration // age at which a key is rotated; 0 means never
-	Now            func() time.Time
-	Logger         *slog.Logger
+	// AgreedTime returns a time that a majority confirms, for the age of keys. KeyMaxAge needs it.
+	AgreedTime func(context.Context) (time.Time, error)
+	Now        func() time.Time
+	Logger     *slog.Logger
 }
 
 // Custody manages the keys at one peer. It is safe for concurrent use.

@@ -104,11 +104,11 @@ func (c *Custody) Keys(ctx context.Context) (client.KeysAnswer, error) {
 	return status, nil
 }
 
-// ciphertexts are the names, values and policies of a view.
+// ciphertexts are the names, custom metadata, values and policies of a view.
 func ciphertexts(view *fsm.View) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for s := range view.Secrets() {
-			if !yield(s.Name) {
+			if !yield(s.Name) || !yield(s.Custom) {
 				return
 			}
 			for _, v := range s.Versions {

@@ -45,9 +45,14 @@ func (c *Custody) reseal() error {
 	view := c.replica.View() // read after the keys, so it includes the entry that retired them
 	b := batch{c: c, generation: view.Seal().Generation, size: 2 * leastRecords}
 	for s := range view.Secrets() {
+		if stale(s.Custom) {
+			if err := b.part(s, replica.KindCustom, 0, s.Custom); err != nil {
+				return err
+			}
+		}
 		for _, v := range s.Versions {
 			if stale(v.Value) {
-				if err := b.version(s, v); err != nil {
+				if err := b.part(s, replica.KindValue, v.Version, v.Value); err != nil {
 					return err
 				}
 			}
@@ -101,10 +106,11 @@ type batch struct {
 	damaged    int // damaged records in all batches, which keep their key from being archived
 }
 
-func (b *batch) version(s *fsmpb.Secret, v *fsmpb.Version) error {
-	sealed, err := b.seal(replica.KindValue, fsm.Token(s.Token), v.Version, v.Value)
+// part adds a value of a secret, or with version 0 its custom metadata.
+func (b *batch) part(s *fsmpb.Secret, kind replica.Kind, version uint64, stale []byte) error {
+	sealed, err := b.seal(kind, fsm.Token(s.Token), version, stale)
 	if sealed != nil {
-		b.op.Versions = append(b.op.Versions, &fsmpb.ResealedVersion{Token: s.Token, Revision: s.Revision, Version: v.Version, Value: sealed})
+		b.op.Versions = append(b.op.Versions, &fsmpb.ResealedVersion{Token: s.Token, Revision: s.Revision, Version: version, Value: sealed})
 	}
 	return err
 }

@@ -44,7 +44,7 @@ func (c *Custody) runRotate() {
 		}
 		if c.cfg.KeyMaxAge > 0 && time.Since(looked) >= ageEvery {
 			looked = time.Now()
-			if err := c.RotateByAge(c.now()); err != nil {
+			if err := c.rotateOldKeys(); err != nil {
 				c.log.Warn("keys that are too old could not be rotated; it is tried again", "error", err)
 			}
 		}
@@ -59,6 +59,15 @@ func (c *Custody) runRotate() {
 
 // ownAccord is the request id of this package's own actions in the audit log.
 const ownAccord = "key-rotation"
+
+// rotateOldKeys rotates the keys that are too old by the time that a majority confirms.
+func (c *Custody) rotateOldKeys() error {
+	now, err := c.cfg.AgreedTime(c.life)
+	if err != nil {
+		return err
+	}
+	return c.RotateByAge(now)
+}
 
 // RotateByAge rotates the keys that are older than KeyMaxAge.
 func (c *Custody) RotateByAge(now time.Time) error {

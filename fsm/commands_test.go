@@ -382,7 +382,6 @@ func TestMalformed(t *testing.T) {
 		"reseal nameless":    encode(t, reseal(&fsmpb.ResealedVersion{Revision: a, Version: 1, Value: []byte("x")})),
 		"reseal no value":    encode(t, reseal(resealed("a", a, 1, ""))),
 		"reseal any":         encode(t, reseal(resealed("a", 0, 1, "x"))),
-		"reseal what":        encode(t, reseal(resealed("a", a, 0, "x"))),
 		"reseal no body":     encode(t, resealPolicy("p", 1, "")),
 		"reseal any policy":  encode(t, resealPolicy("p", 0, "x")),
 		"reseal long policy": encode(t, resealPolicy("p", 1, strings.Repeat("x", fsm.MaxPolicyBody+1))),

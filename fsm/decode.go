@@ -358,8 +358,11 @@ func checkOperation(o *fsmpb.Operation) string {
 	if bad := checkToken(o.Token, unknown(o)); bad != "" {
 		return bad
 	}
-	if o.Kind != fsmpb.Operation_PUT && (len(o.Value) > 0 || o.Version != 0 || o.Expires != 0) {
+	if o.Kind != fsmpb.Operation_PUT && (len(o.Value) > 0 || o.Version != 0) {
 		return "a value of what is no put"
+	}
+	if o.Expires < 0 || o.Expires > 0 && o.Kind != fsmpb.Operation_PUT && o.Kind != fsmpb.Operation_UNDELETE {
+		return "a time of deletion that is negative, or of what is no put or undelete"
 	}
 	if o.Kind != fsmpb.Operation_CONFIGURE && (o.MaxVersions != 0 || o.CasRequired || o.DeleteAfter != 0 || len(o.Custom) > 0) {
 		return "settings of what is no configure"
@@ -401,8 +404,6 @@ func checkWritten(o *fsmpb.Operation) string {
 		return "empty value"
 	case o.Version == 0:
 		return "no version number"
-	case o.Expires < 0:
-		return "a version that expired before there were clocks"
 	}
 	return ""
 }
@@ -507,8 +508,10 @@ func checkReseal(r *fsmpb.Reseal) string {
 			return "unknown field"
 		case len(v.Token) != len(Token{}):
 			return "token is not 32 bytes"
-		case v.Revision == 0 || v.Version == 0:
-			return "no revision or version"
+		case v.Revision == 0:
+			return "no revision"
+		case v.Version == 0 && len(v.Value) > MaxCustom:
+			return "custom metadata too long"
 		case len(v.Value) == 0 || len(v.Value) > MaxSecretValue:
 			return "value empty or too long"
 		}

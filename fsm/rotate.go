@@ -58,13 +58,21 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 	}
 	// One for each version; nil if the version stays as it is.
 	values := make([]*fsmpb.ResealedVersion, len(old.pb.Versions))
+	custom := old.pb.Custom
 	for _, r := range list {
+		if r.Version == 0 && len(custom) > 0 {
+			custom = r.Value
+		}
 		first := NextVersion(&old.pb) - uint64(len(values)) // numbers have no gaps
 		if at := r.Version - first; r.Version >= first && at < uint64(len(values)) && !old.pb.Versions[at].Destroyed {
 			values[at] = r
 		}
 	}
-	n := old.next(len(values))
+	head := headOf(&old.pb)
+	if head.Custom = custom; !bytes.Equal(custom, old.pb.Custom) {
+		resealed++
+	}
+	n := newSecretRecord(head, len(values))
 	var gain sum
 	for i, v := range old.pb.Versions {
 		value := old.values[i]
@@ -80,8 +88,8 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 	if resealed == 0 || !a.room(n.size, old.size) {
 		return 0
 	}
-	n.head = old.head
-	a.sums.data = a.sums.data.plus(gain)
+	n.head = a.hash.secret(&n.pb)
+	a.sums.data = a.sums.data.plus(gain).plus(n.head).minus(old.head)
 	a.size += n.size - old.size
 	a.count(old, n)
 	a.secrets.set(n)

@@ -60,3 +60,19 @@ func TestResealSkipsWhatChanged(t *testing.T) {
 		}
 	}
 }
+
+// Version 0 stands for the custom metadata. A reseal replaces it, but gives none to a secret without any.
+func TestResealCustomMetadata(t *testing.T) {
+	t.Parallel()
+	with := func(custom string) *fsm.Machine {
+		return after(t, configure("a", 0, &fsmpb.Operation{Custom: []byte(custom)}))
+	}
+	for before, want := range map[string]string{"old": "sealed anew", "": ""} {
+		m := with(before)
+		do(t, m, reseal(resealed("a", secret(m, "a").Revision, 0, "sealed anew")))
+		got, _ := m.View().Hashes()
+		if hash, _ := with(want).View().Hashes(); string(secret(m, "a").Custom) != want || got != hash {
+			t.Errorf("%q became %q, or the hash is wrong", before, secret(m, "a").Custom)
+		}
+	}
+}

@@ -117,7 +117,7 @@ func (a *applier) plan(o *fsmpb.Operation) plan {
 	case fsmpb.Operation_DELETE:
 		p = a.planVersions(old, o.Versions, deletion)
 	case fsmpb.Operation_UNDELETE:
-		p = a.planVersions(old, o.Versions, undeletion)
+		p = a.planVersions(old, o.Versions, undeletion(o.Expires))
 	case fsmpb.Operation_DESTROY:
 		p = a.planVersions(old, o.Versions, destruction)
 	case fsmpb.Operation_PURGE:
@@ -239,26 +239,29 @@ var deletion = versionChange{
 }
 
 // undeletion makes deleted versions live again. An operation without numbers applies to a wholly
-// deleted secret only. It restores the highest version that was not destroyed.
-var undeletion = versionChange{
-	pick: func(s *fsmpb.Secret) []uint64 {
-		if s.Current != 0 {
-			return nil
-		}
-		for _, v := range slices.Backward(s.Versions) {
-			if !v.Destroyed {
-				return []uint64{v.Version}
+// deleted secret only. It restores the highest version that was not destroyed. expires is the new
+// time of deletion of these versions, or 0.
+func undeletion(expires int64) versionChange {
+	return versionChange{
+		pick: func(s *fsmpb.Secret) []uint64 {
+			if s.Current != 0 {
+				return nil
 			}
-		}
-		return nil
-	},
-	change: func(v *fsmpb.Version, _ int64) *fsmpb.Version {
-		if v.Destroyed || v.Deleted == 0 {
+			for _, v := range slices.Backward(s.Versions) {
+				if !v.Destroyed {
+					return []uint64{v.Version}
+				}
+			}
 			return nil
-		}
-		return &fsmpb.Version{Version: v.Version, Created: v.Created, Value: v.Value}
-	},
-	must: true,
+		},
+		change: func(v *fsmpb.Version, _ int64) *fsmpb.Version {
+			if v.Destroyed || v.Deleted == 0 {
+				return nil
+			}
+			return &fsmpb.Version{Version: v.Version, Created: v.Created, Expires: expires, Value: v.Value}
+		},
+		must: true,
+	}
 }
 
 // destruction removes values permanently. The number and the times stay. A live version also gets

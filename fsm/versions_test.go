@@ -238,8 +238,10 @@ func TestExpiry(t *testing.T) {
 		t.Fatal(secret(m, "a"))
 	}
 	r = do(t, m, at(100, del("a", r.Revision, 1)))
-	do(t, m, undel("a", r.Revision, 1)) // a version that was undeleted stays
-	if v := secret(m, "a").Versions[0]; v.Expires != 0 || v.Deleted != 0 {
+	c = undel("a", r.Revision, 1)
+	operation(c).Expires = 199
+	do(t, m, c)
+	if v := secret(m, "a").Versions[0]; v.Expires != 199 || v.Deleted != 0 {
 		t.Fatal(v)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/spike-ha/spike-ha/api"
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/clock"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/custody"
 	"github.com/spike-ha/spike-ha/fsm"
@@ -70,6 +71,7 @@ func (m metrics) core(s monitor.Sink, status cluster.Status) {
 		on := slices.ContainsFunc(alarms, func(a client.Alarm) bool { return a.Kind == kind })
 		s.Flag("spike_alarm", alarmHelp, on, "kind", kind)
 	}
+	s.Flag("spike_alarm", alarmHelp, len(n.clock.Alarms()) > 0, "kind", clock.Alarm)
 	_, fault := seal.MemoryFault()
 	s.Flag("spike_alarm", alarmHelp, fault != nil, "kind", alarmMemory)
 	s.Flag("spike_alarm", alarmHelp, n.unsafeIdentity(), "kind", alarmAuthority)

@@ -30,6 +30,7 @@ import (
 	"github.com/spike-ha/spike-ha/audit/outcomes"
 	"github.com/spike-ha/spike-ha/audit/search"
 	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/clock"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/custody"
 	"github.com/spike-ha/spike-ha/fsm"
@@ -51,7 +52,8 @@ type Node struct {
 	cfg     Config
 	log     *slog.Logger
 	domains secret.TrustDomains
-	now     func() time.Time
+	now     func() time.Time // clock of this machine
+	clock   *clock.Clock     // time of the cluster
 
 	source  *identity.Source
 	keepers []custody.Keeper
@@ -92,6 +94,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	if cfg.Now != nil {
 		n.now = cfg.Now
 	}
+	n.clock = clock.New(clock.Config{ID: cfg.ID, Voters: n.voterIDs, Local: n.now, Logger: log})
 	n.domains, _ = cfg.Domains()
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	defer func() {
@@ -105,7 +108,8 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		return nil, err
 	}
 	n.source = links.source
-	if n.audit, err = audit.Open(audit.Config{Dir: cfg.auditDir(), Peer: cfg.ID, FileBytes: cfg.AuditFileBytes}); err != nil {
+	if n.audit, err = audit.Open(audit.Config{Dir: cfg.auditDir(), Peer: cfg.ID, FileBytes: cfg.AuditFileBytes,
+		Now: n.clock.Now}); err != nil {
 		return nil, err
 	}
 	recorded := n.audit.Count()
@@ -117,7 +121,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		n.keepers = append(n.keepers, k)
 	}
 	n.machine = fsm.New(fsm.Options{})
-	n.seal = seal.New(seal.Config{Logger: log.With("part", "seal"), KeeperTimeout: custody.KeeperTimeout})
+	n.seal = seal.New(seal.Config{Logger: log.With("part", "seal"), KeeperTimeout: custody.KeeperTimeout, Now: n.clock.Now})
 	if err := n.startCluster(ctx, links); err != nil {
 		return nil, err
 	}
@@ -133,6 +137,8 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	n.accord.Serve()
 	n.search.Serve()
 	peers.Serve(replicated{n.cluster}, callDrain, n.drainHere)
+	n.machine.Observe(n.clock)
+	n.loops.Go(func() { n.clock.Run(n.ctx) })
 	n.machine.Observe(n.custody)
 	n.machine.Observe(n.backup)
 	for _, loop := range []func(){n.custody.Run, n.backup.Run, func() { n.anchor.Run(n.ctx) }, func() { n.accord.Run(n.ctx) },
@@ -149,8 +155,10 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 // makeServices creates the services that work on the replicated state.
 func (n *Node) makeServices() (err error) {
 	link, long := replicated{n.cluster}, new(turns.Turns)
-	n.replica = replica.New(link, n.machine, n.now)
+	n.clock.Serve(link)
+	n.replica = replica.New(link, n.machine, n.clock.Now)
 	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, Recorder: n.audit, Self: secret.Caller{ID: n.source.ID().String(), Role: secret.RoleNexus},
+		Clock:       n.clock,
 		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Turns: long, ClearPaths: n.cfg.AuditClearPaths})
 	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
 	n.accord = accord.New(accord.Config{Machine: n.machine, Link: link, Others: standing{n}.Others, Now: n.now, Logger: n.log})
@@ -162,10 +170,11 @@ func (n *Node) makeServices() (err error) {
 	}
 	n.backup = backup.New(n.ctx, backup.Config{ID: n.cfg.ID, Archive: n.cfg.Archive, Quorum: n.cfg.ArchiveQuorum, Spool: spool, AuditDir: n.cfg.auditDir(), SnapshotEvery: n.cfg.ArchiveSnapshotEvery,
 		LogBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Door: n.store, Link: link, Leader: n.leaderArchive,
-		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.now, Logger: n.log})
+		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.clock.Now, Logger: n.log})
 	n.custody, err = custody.New(n.ctx, custody.Config{ID: n.cfg.ID, Dir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Door: n.store, Members: standing{n}, Link: link, Turns: long,
 		Incarnation: n.incarnation, Barred: n.barred, BeforeOpening: n.anchor.Reconcile, MayInitialise: n.backup.MayInitialise,
-		KeeperInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, Now: n.now, Logger: n.log})
+		KeeperInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, AgreedTime: n.clock.Agreed,
+		Now: n.now, Logger: n.log})
 	if err != nil {
 		return err
 	}

@@ -264,3 +264,22 @@ func TestRotationByAge(t *testing.T) {
 	})
 	archived(t, su, 1)
 }
+
+// Custom metadata is under the data key, and moves to the new one.
+func TestRotationCoversCustomMetadata(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	su := c.Client(nodetest.Role("superuser"))
+	request := client.MetadataRequest{Path: "a", Custom: map[string]*string{"owner": new("team")}}
+	if _, err := su.PutMetadata(ctx, request); err != nil {
+		t.Fatal(err)
+	}
+	rotate(t, su, "data")
+	archived(t, su, 1)
+	if _, keys := keysOf(t, su, "data"); keys.Records != 1 {
+		t.Errorf("%d records are under the data key, want 1", keys.Records)
+	}
+	if m, err := su.Metadata(ctx, "a"); err != nil || m.Custom["owner"] != "team" {
+		t.Error(m, err)
+	}
+}

@@ -175,7 +175,7 @@ func (n *Node) ownStatus() client.PeerStatus {
 	for _, a := range status.Alarms {
 		alarms = append(alarms, client.Alarm{Kind: string(a.Kind), Detail: a.Detail, Since: a.Since})
 	}
-	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms())
+	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms(), n.clock.Alarms())
 	if since, err := seal.MemoryFault(); err != nil {
 		alarms = append(alarms, client.Alarm{Kind: alarmMemory, Since: since,
 			Detail: "the system refuses to lock memory, so that keys could reach swap: raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer"})
@@ -218,6 +218,16 @@ func (s standing) Leader() (custody.Holder, bool) {
 
 func (s standing) Others() []string {
 	return slices.DeleteFunc(s.n.memberIDs(), func(id string) bool { return id == s.n.cfg.ID })
+}
+
+// voterIDs returns the ids of the members that vote.
+func (n *Node) voterIDs() (ids []string) {
+	for _, m := range n.cluster.Status().Members {
+		if m.Voter {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
 }
 
 // memberIDs returns the ids of all members, this peer included.

@@ -30,7 +30,7 @@ func aad(kind Kind, token fsm.Token, version uint64) seal.AAD {
 
 // purpose returns the purpose of the key that encrypts a kind of record.
 func purpose(kind Kind) seal.Purpose {
-	if kind == KindName || kind == KindCustom || kind == KindQuota {
+	if kind == KindName || kind == KindQuota {
 		return seal.Path
 	}
 	return seal.Data

@@ -64,7 +64,7 @@ func (s *Seal) Initialise(ctx context.Context, ledger Ledger, split Split) error
 	}
 	p.generation = st.Generation
 	defer destroy(p.parts)
-	k, err := s.publish(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) { return newKeyring(s.cfg.now()), nil })
+	k, err := s.publish(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) { return newKeyring(s.cfg.Now()), nil })
 	if err != nil {
 		return err
 	}

@@ -37,7 +37,7 @@ func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) er
 	return s.change(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		for _, r := range ring.GetRings() {
 			if slices.Contains(purposes, Purpose(r.GetPurpose())) {
-				r.Epochs = slices.Insert(r.Epochs, 0, newEpoch(s.cfg.now()))
+				r.Epochs = slices.Insert(r.Epochs, 0, newEpoch(s.cfg.Now()))
 			}
 		}
 		if !slices.ContainsFunc(Rotatable, func(p Purpose) bool { return !slices.Contains(purposes, p) }) {
@@ -68,7 +68,7 @@ func (s *Seal) Archive(ctx context.Context, ledger Ledger, p Purpose, ids [][]by
 			at := slices.IndexFunc(live.Epochs, is)
 			switch {
 			case at > 0:
-				live.Epochs[at].ArchivedUnixNano = s.cfg.now().UnixNano()
+				live.Epochs[at].ArchivedUnixNano = s.cfg.Now().UnixNano()
 				archived.Epochs = append(archived.Epochs, live.Epochs[at])
 				live.Epochs = slices.Delete(live.Epochs, at, at+1)
 			case !slices.ContainsFunc(archived.Epochs, is):

@@ -51,8 +51,9 @@ type Config struct {
 	KeeperTimeout time.Duration
 	// Logger records events of Keepers and keys, never key bytes. Nil means slog.Default.
 	Logger *slog.Logger
+	// Now gives the times at which keys are created and archived. Nil means time.Now.
+	Now func() time.Time
 
-	now        clock         // clock; nil means time.Now
 	encryptCap uint64        // encryptions per process id; 0 means maxEncryptions
 	linger     time.Duration // time for which previous keys stay in memory; 0 means lingering
 }
@@ -84,8 +85,8 @@ func New(cfg Config) *Seal {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.Default()
 	}
-	if cfg.now == nil {
-		cfg.now = time.Now
+	if cfg.Now == nil {
+		cfg.Now = time.Now
 	}
 	if cfg.encryptCap == 0 {
 		cfg.encryptCap = maxEncryptions

@@ -205,6 +205,3 @@ type AAD struct {
 	Token   []byte // token of the record
 	Version uint64 // version of the record
 }
-
-// clock is time.Now, except in tests.
-type clock func() time.Time

@@ -16,6 +16,8 @@ var (
 	ErrNothing = errors.New("snapshot: the archive holds no snapshot to begin with")
 	// ErrNoKeyring means that the archive has no keyring, so no other object can be decrypted.
 	ErrNoKeyring = errors.New("snapshot: the archive holds no keyring")
+	// ErrTimes means that a wrong clock has dated objects, so that a time selects no certain state.
+	ErrTimes = errors.New("snapshot: the times in the archive contradict each other; give an index instead")
 )
 
 // GapError reports that the log in the archive does not reach the requested index.
@@ -174,8 +176,8 @@ func Through(list []Item, s Item) uint64 {
 }
 
 // IndexAt returns the highest index of an incarnation that the archive had at the given time, by
-// the clocks of the peers that shipped. An incarnation of 0 means the newest one. Errors:
-// ErrNothing, those of Bucket.
+// the time of the cluster. It checks the result against the times of the store. An incarnation of 0
+// means the newest one. Errors: ErrNothing, ErrTimes, those of Bucket.
 func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, when time.Time) (uint64, error) {
 	if incarnation == 0 {
 		incarnation = NewestIncarnation(list)
@@ -186,7 +188,9 @@ func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, 
 			objects = append(objects, i)
 		}
 	}
-	slices.SortStableFunc(objects, func(x, y Item) int { return cmp.Compare(x.Last, y.Last) })
+	slices.SortStableFunc(objects, func(x, y Item) int {
+		return cmp.Or(cmp.Compare(x.Last, y.Last), x.Modified.Compare(y.Modified))
+	})
 	var failed error
 	at, _ := slices.BinarySearchFunc(objects, when, func(i Item, when time.Time) int {
 		h, err := a.Head(ctx, i)
@@ -198,6 +202,9 @@ func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, 
 		}
 		return -1
 	})
+	if failed == nil {
+		failed = a.checkTimes(ctx, objects, at, when)
+	}
 	switch {
 	case failed != nil:
 		return 0, failed
@@ -205,6 +212,29 @@ func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, 
 		return 0, fmt.Errorf("%w (of %s or before)", ErrNothing, when.Format(time.RFC3339))
 	}
 	return objects[at-1].Last, nil
+}
+
+// maxStoreSkew is the largest difference between the clocks of a store and a cluster that is ignored.
+const maxStoreSkew = time.Minute
+
+// checkTimes returns ErrTimes unless objects[:at] can be those that were made until when.
+func (a *Archive) checkTimes(ctx context.Context, objects []Item, at int, when time.Time) error {
+	early, late := when.Add(-maxStoreSkew), when.Add(maxStoreSkew)
+	for _, item := range objects[at:] {
+		if !item.Modified.IsZero() && item.Modified.Before(early) {
+			return fmt.Errorf("%w (the store had index %d before that time)", ErrTimes, item.Last)
+		}
+	}
+	// A store also has late times for objects that were copied into it. So only a header proves disorder.
+	first := slices.IndexFunc(objects[:at], func(i Item) bool { return i.Modified.After(late) })
+	if first < 0 || objects[first].Last == objects[at-1].Last {
+		return nil
+	}
+	h, err := a.Head(ctx, objects[first])
+	if err == nil && h.Created.After(late) {
+		err = fmt.Errorf("%w (index %d is dated after index %d)", ErrTimes, h.Last, objects[at-1].Last)
+	}
+	return err
 }
 
 // Machine is a state machine that Replay applies a plan to.

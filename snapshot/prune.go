@@ -61,6 +61,39 @@ func Retain(list []Item, policy Retention, verified map[string]bool) (keep, drop
 	return keep, drop
 }
 
+// Retain is like the function Retain, but no single clock decides. It keeps an object if the policy keeps it
+// by the times of the store, or by the times that the cluster wrote into the snapshots. It reads the header of
+// each snapshot. Errors: those of Bucket.
+func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
+	verified map[string]bool) (keep, drop []Item, err error) {
+	dated := slices.Clone(list)
+	for n, item := range dated {
+		if item.Kind != Snapshot {
+			continue
+		}
+		switch h, err := a.Head(ctx, item); {
+		case err == nil:
+			dated[n].Modified = h.Created
+		case errors.Is(err, ErrUnavailable), errors.Is(err, ErrForbidden), ctx.Err() != nil:
+			return nil, nil, err
+		} // otherwise the snapshot is damaged or gone, and has only the store's time
+	}
+	byStore, _ := Retain(list, policy, verified)
+	byCluster, _ := Retain(dated, policy, verified)
+	stays := map[string]bool{}
+	for _, item := range slices.Concat(byStore, byCluster) {
+		stays[item.Name] = true
+	}
+	for _, item := range list {
+		if stays[item.Name] {
+			keep = append(keep, item)
+		} else {
+			drop = append(drop, item)
+		}
+	}
+	return keep, drop, nil
+}
+
 // position defines the order of a cluster's objects.
 func position(x, y Item) int {
 	return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.Last, y.Last), cmp.Compare(x.Name, y.Name))

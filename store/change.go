@@ -290,7 +290,7 @@ func (w *writing) decide(ctx context.Context) (*fsmpb.Command, error) {
 		if err := w.intend(); err != nil {
 			return nil, err
 		}
-		command.TimeUnixNano = s.cfg.Now().UnixNano()
+		command.TimeUnixNano = s.cfg.Clock.Now().UnixNano()
 		command.WriteId = w.id
 		command.Basis = &fsmpb.Basis{PolicyRevision: proto.Uint64(w.p.view.PolicyRevision()),
 			SealGeneration: proto.Uint64(w.p.view.Seal().Generation), DataEpoch: epoch, QuotaRevision: proto.Uint64(w.p.view.QuotaRevision())}

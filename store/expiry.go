@@ -20,6 +20,7 @@ import (
 // A version with a time of deletion is deleted through the log, by the leader. No peer compares that
 // time with its own clock when it answers, so all peers agree at each index whether a version is
 // deleted. The deletion comes late if there is no leader, but then there are no reads either.
+// Both setting a deadline and acting on it need a time that a majority of the voters confirms.
 
 // expiring is a live version with a time of deletion.
 type expiring struct {
@@ -54,6 +55,19 @@ func (o *observer) expire(old, now *fsmpb.Secret) {
 	}
 }
 
+// deadline returns the time of deletion of a version that becomes live now, in Unix nanoseconds. seconds is
+// the secret's setting. For 0, the result is 0: never.
+func (s *Store) deadline(ctx context.Context, seconds uint64) (int64, error) {
+	if seconds == 0 {
+		return 0, nil
+	}
+	now, err := s.cfg.Clock.Agreed(ctx)
+	if err != nil {
+		return 0, err
+	}
+	return now.Add(time.Duration(seconds) * time.Second).UnixNano(), nil
+}
+
 // RunExpiry deletes versions whose time has come, while this peer leads. It returns when ctx ends.
 func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
 	for pause.For(ctx, time.Second) {
@@ -72,7 +86,7 @@ func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
 
 // due returns the expired versions of some secrets, at most as many as fit into a transaction.
 func (s *Store) due() map[fsm.Token][]uint64 {
-	p, now := s.public.Load(), s.cfg.Now().UnixNano()
+	p, now := s.public.Load(), s.cfg.Clock.Now().UnixNano()
 	if p == nil {
 		return nil
 	}
@@ -92,6 +106,10 @@ func (s *Store) due() map[fsm.Token][]uint64 {
 // looks again which of them are still due.
 func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) error {
 	p, err := s.current()
+	if err != nil {
+		return err
+	}
+	now, err := s.cfg.Clock.Agreed(ctx)
 	if err != nil {
 		return err
 	}
@@ -116,7 +134,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 			var numbers []uint64
 			for _, e := range expiries(record) {
 				// After a purge or a restore, the number may belong to another version.
-				if slices.Contains(due[token], e.version) && e.at <= s.cfg.Now().UnixNano() {
+				if slices.Contains(due[token], e.version) && e.at <= now.UnixNano() {
 					numbers = append(numbers, e.version)
 				}
 			}

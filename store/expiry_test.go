@@ -7,7 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/spike-ha/spike-ha/clock"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/store"
 )
 
@@ -74,5 +76,47 @@ func TestExpiryIsPunctualAndOnRecord(t *testing.T) {
 			}
 			previous = a.Request
 		}
+	})
+}
+
+func TestUndeletedVersionExpiresAgain(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: new(time.Minute)})), "")
+		w.put("a", "x")
+		go w.RunExpiry(t.Context(), func() bool { return true })
+		for range 2 {
+			<-time.After(58 * time.Second)
+			wantCode(t, errOf(w.GetSecret(ctx, su, "a", 0)), "")
+			<-time.After(4 * time.Second)
+			wantCode(t, errOf(w.GetSecret(ctx, su, "a", 0)), secret.CodeNotFound)
+			wantCode(t, errOf(w.UndeleteVersions(ctx, su, "a", nil)), "")
+		}
+	})
+}
+
+// unconfirmed is a clock that is a year ahead, and that no majority confirms.
+type unconfirmed struct{}
+
+func (unconfirmed) Now() time.Time { return time.Now().AddDate(1, 0, 0) }
+func (unconfirmed) Agreed(context.Context) (time.Time, error) {
+	return time.Time{}, clock.ErrNoMajority
+}
+
+func TestDeadlinesNeedAMajority(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: new(time.Hour)})), "")
+		w.put("a", "x")
+		s := w.other(func(c *store.Config) {
+			c.Clock, c.Self = unconfirmed{}, secret.Caller{ID: "spiffe://example.org/spike/nexus/b", Role: secret.RoleNexus}
+		})
+		go s.RunExpiry(t.Context(), func() bool { return true })
+		<-time.After(time.Minute)
+		wantCode(t, errOf(s.GetSecret(ctx, su, "a", 1)), "")
+		wantCode(t, errOf(s.PutSecret(ctx, su, "a", values("y"), nil)), secret.CodeUnavailable)
+		wantCode(t, errOf(s.PutSecret(ctx, su, "without/deadline", values("y"), nil)), "")
 	})
 }

@@ -102,7 +102,7 @@ type MetadataChange struct {
 }
 
 // PutMetadata changes the settings and the custom metadata of a secret, which need not have a value yet.
-// It changes no version. DeleteAfter holds for versions that are written afterwards.
+// It changes no version. DeleteAfter holds for versions that are written or undeleted afterwards.
 func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (Changed, error) {
 	var token fsm.Token
 	var keyID []byte

@@ -31,7 +31,7 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Chan
 			return err
 		},
 		build: func(at *published, now *fsmpb.Current) (*fsmpb.Command, error) {
-			body := policyBody{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: uint8(p.Permissions), Updated: s.cfg.Now().UTC()}
+			body := policyBody{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: uint8(p.Permissions), Updated: s.cfg.Clock.Now().UTC()}
 			body.Created = body.Updated
 			if had, ok := at.policies.Get(p.Name); ok {
 				body.Created = had.CreatedAt

@@ -42,7 +42,7 @@ func (w *writing) settle(ctx context.Context, err error) (*fsmpb.Result, error) 
 		}
 		ctx, cancel := lasting(ctx)
 		defer cancel()
-		command := &fsmpb.Command{WriteId: w.id, TimeUnixNano: w.store.cfg.Now().UnixNano(), Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{
+		command := &fsmpb.Command{WriteId: w.id, TimeUnixNano: w.store.cfg.Clock.Now().UnixNano(), Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{
 			Refusal: &fsmpb.Refusal{Code: string(refused.Code), Current: uint64(refused.Current), Operation: uint32(refused.Operation)}}}}
 		if result, err = w.propose(ctx, command); err != nil {
 			return nil, unknownOutcome(errors.Join(refused, err))

@@ -69,7 +69,7 @@ func (s *Store) DeleteVersions(ctx context.Context, r Request, path string, vers
 }
 
 // UndeleteVersions makes deleted versions readable again. An empty list or version 0 means the current
-// version.
+// version. If the secret has DeleteAfter, they expire that long after this call.
 func (s *Store) UndeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (Changed, error) {
 	return s.changeSecret(ctx, r, Op{Kind: opUndelete, Path: path, Versions: versions})
 }

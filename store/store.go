@@ -54,6 +54,20 @@ type Recorder interface {
 	Append(r audit.Record, durable bool) error
 }
 
+// Clock is the time of the cluster, which does not depend on any one machine. clock.Clock implements it.
+type Clock interface {
+	// Now returns the time for timestamps. It never waits.
+	Now() time.Time
+	// Agreed returns a time that a majority of the voters confirms, or an error with CodeUnavailable.
+	Agreed(ctx context.Context) (time.Time, error)
+}
+
+// localClock is the Clock of a store without other peers.
+type localClock func() time.Time
+
+func (c localClock) Now() time.Time                            { return c() }
+func (c localClock) Agreed(context.Context) (time.Time, error) { return c(), nil }
+
 // Config holds the collaborators and the options of a Store.
 type Config struct {
 	Machine  *fsm.Machine
@@ -73,7 +87,10 @@ type Config struct {
 	ClearPaths bool
 	// Timeout bounds one operation, including the wait for a leader. 0 means 5 s.
 	Timeout time.Duration
-	Now     func() time.Time
+	// Now is this machine's clock, for durations. If it is nil, time.Now is used.
+	Now func() time.Time
+	// Clock gives all times that are stored or compared with stored ones. If it is nil, Now is used.
+	Clock Clock
 }
 
 // Store implements the operations on secrets, policies and settings. It is safe for concurrent
@@ -101,6 +118,9 @@ func New(cfg Config) *Store {
 	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
+	}
+	if cfg.Clock == nil {
+		cfg.Clock = localClock(cfg.Now)
 	}
 	if cfg.Turns == nil {
 		cfg.Turns = new(turns.Turns)

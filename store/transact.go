@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
-	"time"
 
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
@@ -32,7 +31,8 @@ var operationKinds = map[OpKind]fsmpb.Operation_Kind{OpPut: fsmpb.Operation_PUT,
 func (t *transaction) run(ctx context.Context, r Request, name string) (Transacted, error) {
 	defer t.wipe()
 	t.spike = r.Spike
-	c := change{op: name, listed: t.listed, fingerprint: t.encode, validate: t.validate, build: t.build}
+	c := change{op: name, listed: t.listed, fingerprint: t.encode, validate: t.validate}
+	c.build = func(p *published, now *fsmpb.Current) (*fsmpb.Command, error) { return t.build(ctx, p, now) }
 	for _, o := range t.ops {
 		c.acts = append(c.acts, act{op: "secret." + string(o.Kind), object: o.Path, on: decidable(o.Path), want: secret.Write})
 	}
@@ -143,7 +143,7 @@ func (t *transaction) validate() error {
 	return nil
 }
 
-func (t *transaction) build(p *published, now *fsmpb.Current) (*fsmpb.Command, error) {
+func (t *transaction) build(ctx context.Context, p *published, now *fsmpb.Current) (*fsmpb.Command, error) {
 	tx := &fsmpb.Transaction{Operations: make([]*fsmpb.Operation, len(t.ops))}
 	for i := range t.ops {
 		at := targetAt(p, t.tokens[i], t.keyIDs[i])
@@ -152,7 +152,7 @@ func (t *transaction) build(p *published, now *fsmpb.Current) (*fsmpb.Command, e
 			c := now.Secrets[i]
 			at.revision, at.next, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired, c.DeleteAfter
 		}
-		operation, err := t.operation(i, at)
+		operation, err := t.operation(ctx, i, at)
 		if err != nil {
 			return nil, t.about(i, err)
 		}
@@ -162,28 +162,31 @@ func (t *transaction) build(p *published, now *fsmpb.Current) (*fsmpb.Command, e
 }
 
 // operation returns operation i, for the secret at.
-func (t *transaction) operation(i int, at target) (*fsmpb.Operation, error) {
+func (t *transaction) operation(ctx context.Context, i int, at target) (*fsmpb.Operation, error) {
 	o := t.ops[i]
 	if err := at.expect(o.Expect); err != nil {
 		return nil, err
 	}
 	operation := &fsmpb.Operation{Kind: operationKinds[o.Kind], Token: at.token[:], ExpectedRevision: at.revision}
+	var err error
 	if o.Kind != OpPut {
 		if at.revision == 0 {
 			return nil, errNoSecret()
 		}
 		operation.Versions = t.versions(o, at)
-		return operation, nil
+		if o.Kind == opUndelete {
+			operation.Expires, err = t.store.deadline(ctx, at.deleteAfter)
+		}
+		return operation, err
 	}
 	if at.casRequired && o.Expect == nil {
 		return nil, &secret.Error{Code: secret.CodeInvalid, Subject: "expectedVersion", Reason: secret.ReasonVersionRequired,
 			Message: "this secret takes a new value only with the number of the version that it follows"}
 	}
 	operation.Version, operation.Quota = at.next, at.quota
-	if at.deleteAfter > 0 {
-		operation.Expires = t.store.cfg.Now().Add(time.Duration(at.deleteAfter) * time.Second).UnixNano()
+	if operation.Expires, err = t.store.deadline(ctx, at.deleteAfter); err != nil {
+		return nil, err
 	}
-	var err error
 	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, at.token, at.next, t.plain[i]); err != nil {
 		return nil, err
 	}

@@ -182,7 +182,7 @@ func (Operation_Kind) EnumDescriptor() ([]byte, []int) {
 type Command struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Level        uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`                                     // format level: the lowest that has all that the command uses
-	TimeUnixNano int64                  `protobuf:"varint,2,opt,name=time_unix_nano,json=timeUnixNano,proto3" json:"time_unix_nano,omitempty"` // the proposer's clock: shown to people, decides nothing
+	TimeUnixNano int64                  `protobuf:"varint,2,opt,name=time_unix_nano,json=timeUnixNano,proto3" json:"time_unix_nano,omitempty"` // the cluster's time at the proposer: shown to people, decides nothing
 	WriteId      *WriteID               `protobuf:"bytes,3,opt,name=write_id,json=writeId,proto3" json:"write_id,omitempty"`                   // optional: makes a retry harmless
 	Basis        *Basis                 `protobuf:"bytes,4,opt,name=basis,proto3" json:"basis,omitempty"`                                      // optional: what the decision to propose rested on
 	// Types that are valid to be assigned to Op:
@@ -1079,7 +1079,7 @@ type Operation struct {
 	// What a put writes.
 	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`  // the number under which the value was sealed
 	Value   []byte `protobuf:"bytes,6,opt,name=value,proto3" json:"value,omitempty"`       // sealed
-	Expires int64  `protobuf:"varint,10,opt,name=expires,proto3" json:"expires,omitempty"` // Unix nanoseconds: from when on the leader deletes the version; 0: never
+	Expires int64  `protobuf:"varint,10,opt,name=expires,proto3" json:"expires,omitempty"` // Unix nanoseconds: from when on the leader deletes the version; 0: never. Also of an undelete.
 	// Of a secret that a put or a configure creates.
 	PathKeyId []byte `protobuf:"bytes,7,opt,name=path_key_id,json=pathKeyId,proto3" json:"path_key_id,omitempty"`
 	Name      []byte `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"` // sealed path
@@ -2306,8 +2306,8 @@ type ResealedVersion struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Token         []byte                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`        // of the secret, 32 bytes
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // that the secret must have
-	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	Value         []byte                 `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"` // sealed, for the same version
+	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`   // 0: the custom metadata
+	Value         []byte                 `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`        // sealed, for the same version
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -1,0 +1,150 @@
+package clock_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spike-ha/spike-ha/clock"
+	"github.com/spike-ha/spike-ha/fsm"
+)
+
+const year = 365 * 24 * time.Hour
+
+// peer is a machine with a clock that can jump. It is its own link to the others.
+type peer struct {
+	*clock.Clock
+	all     map[string]*peer
+	offset  atomic.Int64
+	isDown  atomic.Bool
+	handler func(context.Context, []byte) ([]byte, error)
+}
+
+func (p *peer) Handle(_ string, h func(context.Context, []byte) ([]byte, error)) { p.handler = h }
+
+func (p *peer) Call(ctx context.Context, to, _ string, payload []byte) ([]byte, error) {
+	if p.all[to].isDown.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return p.all[to].handler(ctx, payload)
+}
+
+// start runs one peer for each offset. The first ones are the voters.
+func start(t *testing.T, voters int, offsets ...time.Duration) (list []*peer) {
+	all := map[string]*peer{}
+	var ids []string
+	for i, offset := range offsets {
+		p, id := &peer{all: all}, fmt.Sprint("nexus-", i)
+		p.offset.Store(int64(offset))
+		p.Clock = clock.New(clock.Config{ID: id, Voters: func() []string { return ids[:voters] },
+			Local:  func() time.Time { return time.Now().Add(time.Duration(p.offset.Load())) },
+			Logger: slog.New(slog.DiscardHandler)})
+		p.Serve(p)
+		all[id], ids, list = p, append(ids, id), append(list, p)
+	}
+	for _, p := range list {
+		go p.Run(t.Context())
+	}
+	synctest.Wait()
+	return list
+}
+
+func wantTime(t *testing.T, p *peer, offset time.Duration) {
+	t.Helper()
+	now, err := p.Agreed(t.Context())
+	if want := time.Now().Add(offset); err != nil || !now.Equal(want) || !p.Now().Equal(want) {
+		t.Errorf("agreed %v, %v; want %v", now, err, want)
+	}
+}
+
+func TestMinorityIsOutvoted(t *testing.T) {
+	for _, c := range []struct {
+		voters  int
+		offsets []time.Duration
+	}{
+		{3, []time.Duration{year, 0, 0}},
+		{3, []time.Duration{0, -20 * time.Minute, 0}},
+		{3, []time.Duration{0, 0, -time.Second}},
+		{5, []time.Duration{year, year, 0, 0, 0}},
+		{3, []time.Duration{0, 0, year, year, year}}, // learners have no say
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			for i, p := range start(t, c.voters, c.offsets...) {
+				wantTime(t, p, 0)
+				if alarms := p.Alarms(); (len(alarms) > 0) != (c.offsets[i].Abs() > clock.Tolerance) {
+					t.Errorf("%v, peer %d: alarms %v", c.offsets, i, alarms)
+				}
+			}
+		})
+	}
+}
+
+func TestJumpChangesNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := start(t, 3, 0, 0, 0)[0]
+		for jump, says := range map[time.Duration]string{year: "ahead of", -time.Hour: "1h0m0s behind"} {
+			p.offset.Store(int64(jump))
+			if now := p.Now(); !now.Equal(time.Now()) {
+				t.Errorf("before the next round: %v", now)
+			}
+			<-time.After(time.Minute)
+			wantTime(t, p, 0)
+			if a := p.Alarms(); len(a) != 1 || a[0].Kind != clock.Alarm || !strings.Contains(a[0].Detail, says) {
+				t.Errorf("alarms: %v", a)
+			}
+		}
+		p.offset.Store(0)
+		if wantTime(t, p, 0); len(p.Alarms()) > 0 {
+			t.Errorf("the alarm stays: %v", p.Alarms())
+		}
+	})
+}
+
+func TestNoMajority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := start(t, 3, 0, 0, 0)
+		list[2].isDown.Store(true)
+		list[0].offset.Store(int64(year))
+		<-time.After(time.Minute)
+		for _, p := range list[:2] {
+			_, err := p.Agreed(t.Context())
+			if !errors.Is(err, clock.ErrNoMajority) || !p.Now().Equal(time.Now()) || len(p.Alarms()) != 1 {
+				t.Errorf("%v, now %v, alarms %v", err, p.Now(), p.Alarms())
+			}
+		}
+	})
+}
+
+// All clocks are corrected. The cluster follows in both directions.
+func TestMajorityIsFollowed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := start(t, 3, 0, 0, 0)
+		for _, offset := range []time.Duration{year, 0} {
+			for _, p := range list {
+				p.offset.Store(int64(offset))
+			}
+			<-time.After(time.Millisecond)
+			wantTime(t, list[0], offset)
+		}
+	})
+}
+
+func TestTimesStayInOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := start(t, 3, 0, 0, 0)[0]
+		logged := time.Now().Add(time.Second)
+		p.Changed(fsm.Delta{Acts: []fsm.Act{{Time: logged.UnixNano()}, {Time: logged.Add(year).UnixNano()}}})
+		if now := p.Now(); !now.Equal(logged) {
+			t.Errorf("now is %v, after a change at %v", now, logged)
+		}
+		<-time.After(2 * time.Second)
+		wantTime(t, p, 0)
+	})
+}

@@ -1,0 +1,66 @@
+package snapshot_test
+
+import (
+	"errors"
+	"io"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+func hour(n int) time.Time { return time.Unix(1700000000, 0).Add(time.Duration(n) * time.Hour) }
+
+// dated returns an archive with snapshots of index 1, 2, …. The cluster made them at the hours in made, and
+// the store has them from the hours in stored.
+func dated(t *testing.T, made, stored []int) (*snapshot.Archive, []snapshot.Item) {
+	t.Helper()
+	a := snapshot.New(newMemory(), "", t.TempDir())
+	for i, at := range made {
+		h := head(1, 0, uint64(i+1))
+		h.Created = hour(at)
+		if _, _, err := a.PutSnapshot(ctx, h, box(1), func(io.Writer) error { return nil }, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	for i := range list {
+		list[i].Modified = hour(stored[list[i].Last-1])
+	}
+	return a, list
+}
+
+func TestIndexAtRefusesWrongTimes(t *testing.T) {
+	t.Parallel()
+	right := []int{1, 2, 3, 4, 5}
+	for name, c := range map[string]struct {
+		made, stored []int
+		when         int
+		want         uint64 // 0: refused
+	}{
+		"right clocks":           {right, right, 3, 3},
+		"copied archive":         {right, []int{9, 9, 9, 9, 9}, 3, 3},
+		"after a jump ahead":     {[]int{1, 99, 99, 4, 5}, right, 4, 0},
+		"during a jump ahead":    {[]int{1, 99, 99, 99, 5}, right, 3, 0},
+		"before a jump backward": {[]int{1, 2, -9, -8, 5}, right, 1, 0},
+	} {
+		a, list := dated(t, c.made, c.stored)
+		got, err := a.IndexAt(ctx, list, 0, hour(c.when).Add(30*time.Minute))
+		if got != c.want || errors.Is(err, snapshot.ErrTimes) != (c.want == 0) {
+			t.Errorf("%s: index %d, %v", name, got, err)
+		}
+	}
+}
+
+// A clock that jumps invents days. They must not displace the snapshots of real days.
+func TestRetentionNeedsBothClocks(t *testing.T) {
+	t.Parallel()
+	right, wrong := []int{0, 24, 48, 48, 48}, []int{0, 24, 48, 480, 960}
+	for _, times := range [][2][]int{{right, wrong}, {wrong, right}} {
+		a, list := dated(t, times[0], times[1])
+		_, drop, err := a.Retain(ctx, list, snapshot.Retention{Daily: 2}, map[string]bool{list[4].Name: true})
+		if err != nil || len(drop) != 2 || drop[0].Last != 1 || drop[1].Last != 3 {
+			t.Errorf("dropped %v, %v", drop, err)
+		}
+	}
+}
