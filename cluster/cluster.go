@@ -118,6 +118,11 @@ type Config struct {
 	SnapshotBytes   int64 // least size of new log entries after which a snapshot is taken; default 16 MiB
 	MaxCommandBytes int   // largest proposal; default 2 MiB, at most 6 MiB
 
+	// MembersChanged, if set, gets each committed change of the members, whatever caused it, with its
+	// index in the log. It must not block. It misses the changes that arrive inside a snapshot, and
+	// may get those of the last second before a crash again.
+	MembersChanged func(index uint64, members []Member)
+
 	// Dial replaces net.Dialer.DialContext, for hosts and tests with their own network.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
@@ -186,8 +191,8 @@ func (c *Config) complete() error {
 		return errors.New("cluster: Dir, Listener, Security and StateMachine are required")
 	case c.MaxCommandBytes > 6<<20 || c.MaxCommandBytes < 0 || c.SnapshotBytes < 0:
 		return errors.New("cluster: MaxCommandBytes or SnapshotBytes out of range")
-	case len(c.Peers) > 100 || len(c.Join) > 100:
-		return errors.New("cluster: more than 100 peers")
+	case len(c.Peers) > membership.MaxMembers || len(c.Join) > membership.MaxMembers:
+		return fmt.Errorf("cluster: more than %d peers", membership.MaxMembers)
 	}
 	peers := append([]Peer(nil), c.Peers...)
 	sort.Slice(peers, func(i, j int) bool { return peers[i].ID < peers[j].ID })

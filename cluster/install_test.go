@@ -59,75 +59,87 @@ func otherThan(c *testCluster, ids ...string) *Node {
 
 var patient = Timing{Heartbeat: time.Second, Election: time.Second, Lease: time.Second}
 
-// One peer is down. Another one installs a snapshot, which takes several times the heartbeat
-// timeout. The leader keeps its majority, because the responder answers for the busy peer. The
-// watchdog does not treat the install as a hang. Without the responder, the leader steps down.
+// One peer is down. Another one installs a snapshot, which takes long. The responder answers the leader's
+// heartbeats for the busy peer, and the watchdog does not treat the install as a hang.
 func TestInstallKeepsTheLeader(t *testing.T) {
 	t.Parallel()
-	for _, responder := range []bool{true, false} {
-		t.Run(fmt.Sprintf("responder=%v", responder), func(t *testing.T) {
-			t.Parallel()
-			release := make(chan struct{})
-			slow := ""
-			c, l, late := behind(t, func(id string, cfg *Config) {
-				cfg.Timing = patient
-				cfg.Timing.Progress = time.Second
-				cfg.unsafeNoResponder = !responder
-				if id == slow {
-					cfg.StateMachine.(*journal).holdRestore = release
-				}
-			})
-			other := otherThan(c, l.cfg.ID, late)
-			slow = late
-			c.start(late)
-			eventually(t, "the restore to begin", func() bool { return restores(c.sms[late]) == 1 })
-			term := l.Status().Term
-			// The leader loses its connections, and sends the same snapshot again.
-			if responder {
-				c.net.cut(l.cfg.ID, late)
-				c.net.heal()
-			}
-			c.stop(other.cfg.ID)
-			ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-			defer cancel()
-			proposed := make(chan error, 1)
-			go func() {
-				_, err := l.Propose(ctx, []byte("meanwhile"))
-				proposed <- err
-			}()
-			if !responder {
-				eventually(t, "leadership to be lost", func() bool { return l.Status().State != Leads })
-				close(release)
-				<-proposed
-				return
-			}
-			long := time.NewTimer(4 * patient.Heartbeat)
-			<-long.C
-			if s := l.Status(); s.State != Leads || s.Term != term {
-				t.Errorf("leadership was lost: %v in term %d, was %d", s.State, s.Term, term)
-			}
-			close(release)
-			if err := <-proposed; err != nil {
-				t.Errorf("proposed meanwhile: %v", err)
-			}
-			c.same()
-			if s := l.Status(); s.Term != term {
-				t.Errorf("term %d, was %d", s.Term, term)
-			}
-			s := c.nodes[late].Status()
-			installs := c.nodes[late].Stats().Installed
-			// The leader may have another snapshot by now, but none is restored twice.
-			j := c.sms[late]
-			j.mu.Lock()
-			defer j.mu.Unlock()
-			if once := slices.Compact(slices.Clone(j.restored)); len(once) != len(j.restored) || installs.Count != uint64(len(once)) || installs.Took <= 0 || installs.Bytes <= 0 {
-				t.Errorf("snapshots %d were restored, in %d installs", j.restored, installs.Count)
-			}
-			if len(s.Alarms) > 0 {
-				t.Errorf("alarms %v", s.Alarms)
-			}
+	release := make(chan struct{})
+	c := newTestCluster(t, "n1", "n2", "n3")
+	c.tune = func(id string, cfg *Config) {
+		manual(id, cfg)
+		cfg.SnapshotBytes = 64 << 10
+		if id == "n3" && c.stopped.Load() {
+			cfg.Timing.Progress = time.Second // 8 ticks of the watchdog
+			cfg.StateMachine.(*journal).holdRestore = release
+		}
+	}
+	c.startAll()
+	l := c.elect("n1")
+	c.stop("n3")
+	writeUntilCompacted(t, c, l, 20)
+	c.start("n3")
+	late, term := c.nodes["n3"], l.Status().Term
+	eventually(t, "the restore to begin", func() bool { return restores(c.sms["n3"]) == 1 })
+	// The leader loses its connections, and sends the same snapshot again.
+	c.net.cut("n1", "n3")
+	c.net.heal()
+	c.stop("n2")
+	proposed := make(chan error, 1)
+	go func() {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
+		defer cancel()
+		_, err := l.Propose(ctx, []byte("meanwhile"))
+		proposed <- err
+	}()
+
+	id := []byte("n1")
+	beat := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: id, Addr: id}, Term: term}
+	for range 16 {
+		tick := late.pulse.last.Load()
+		eventually(t, "a tick of the watchdog, and an answer to a heartbeat", func() bool {
+			var resp raft.AppendEntriesResponse
+			return late.pulse.last.Load() != tick && l.transport.AppendEntries("n3", "n3", beat, &resp) == nil && resp.Success
 		})
 	}
+	close(release)
+	if err := <-proposed; err != nil {
+		t.Errorf("proposed meanwhile: %v", err)
+	}
+	c.same()
+	if s := l.Status(); s.State != Leads || s.Term != term {
+		t.Errorf("leadership was lost: %v in term %d, was %d", s.State, s.Term, term)
+	}
+	// The leader may have another snapshot by now, but none is restored twice.
+	j := c.sms["n3"]
+	eventually(t, "each restored snapshot to be counted as one install", func() bool {
+		j.mu.Lock()
+		defer j.mu.Unlock()
+		installs, once := late.Stats().Installed, slices.Compact(slices.Clone(j.restored))
+		return len(once) == len(j.restored) && installs.Count == uint64(len(once)) && installs.Took > 0 && installs.Bytes > 0
+	})
+	if s := late.Status(); len(s.Alarms) > 0 {
+		t.Errorf("alarms %v", s.Alarms)
+	}
+}
+
+// This test shows why the responder is needed: without it, the leader steps down during such an install.
+func TestInstallWithoutResponderCostsTheLeader(t *testing.T) {
+	t.Parallel()
+	release := make(chan struct{})
+	defer close(release)
+	slow := ""
+	c, l, late := behind(t, func(id string, cfg *Config) {
+		cfg.Timing, cfg.unsafeNoResponder = patient, true
+		if id == slow {
+			cfg.StateMachine.(*journal).holdRestore = release
+		}
+	})
+	other := otherThan(c, l.cfg.ID, late)
+	slow = late
+	c.start(late)
+	eventually(t, "the restore to begin", func() bool { return restores(c.sms[late]) == 1 })
+	c.stop(other.cfg.ID)
+	eventually(t, "leadership to be lost", func() bool { return l.Status().State != Leads })
 }
 
 func restores(j *journal) int {

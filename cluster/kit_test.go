@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
@@ -277,6 +278,26 @@ var fast = Timing{Heartbeat: 500 * time.Millisecond, Election: 500 * time.Millis
 // steady is for tests in which the leader must stay, or a transfer must succeed at the first attempt.
 func steady(_ string, c *Config) {
 	c.Timing = Timing{Heartbeat: 2 * time.Second, Election: 2 * time.Second, Lease: 2 * time.Second}
+}
+
+// manual is for tests in which no pause of the machine may change the leader. Its timeouts are as long as
+// a test waits for anything, so elections happen only through elect.
+func manual(_ string, c *Config) {
+	c.Timing = Timing{Heartbeat: time.Minute, Election: time.Minute, Lease: time.Minute, Stall: time.Minute, Disk: time.Minute}
+}
+
+// elect makes the peer id start an election, as a transfer of leadership does, and waits until it leads.
+// No other peer may lead or have a longer log.
+func (c *testCluster) elect(id string) *Node {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		eventually(c.t, "Raft runs", directory{n.members, n}.RaftRuns)
+	}
+	c.nodes[id].transport.Offer(raft.RPC{
+		Command:  &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}},
+		RespChan: make(chan raft.RPCResponse, 1),
+	})
+	return c.leader()
 }
 
 func newTestCluster(t testing.TB, ids ...string) *testCluster {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"sync"
 	"time"
 
@@ -33,6 +34,29 @@ func (l memberLog) Configuration() raft.Configuration {
 		return raft.Configuration{}
 	}
 	return r.GetConfiguration().Configuration()
+}
+
+func (l memberLog) Position() membership.Position {
+	r := l.n.raft.Load()
+	if r == nil {
+		return membership.Position{}
+	}
+	return position(r.Stats())
+}
+
+// position reads the end of the log from the library's statistics. The log may be empty, or end
+// before the snapshot.
+func position(stats map[string]string) membership.Position {
+	read := func(of string) (p membership.Position) {
+		p.Term, _ = strconv.ParseUint(stats[of+"_term"], 10, 64)
+		p.Index, _ = strconv.ParseUint(stats[of+"_index"], 10, 64)
+		return p
+	}
+	log, snapshot := read("last_log"), read("last_snapshot")
+	if log.Index > snapshot.Index {
+		return log
+	}
+	return snapshot
 }
 
 func (l memberLog) Confirm(ctx context.Context) error {

@@ -3,6 +3,8 @@ package cluster
 import (
 	"context"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
 
@@ -46,6 +48,20 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 // true once they are final at this peer.
 func (n *Node) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {
 	return n.members.Identity()
+}
+
+// configured reports a committed change of the members, unless an earlier run has seen it.
+func (n *Node) configured(index uint64, c raft.Configuration) {
+	if n.cfg.MembersChanged != nil && index > n.replayed {
+		n.cfg.MembersChanged(index, membersOf(c))
+	}
+}
+
+func membersOf(c raft.Configuration) (list []Member) {
+	for _, s := range c.Servers {
+		list = append(list, Member{ID: string(s.ID), Address: string(s.Address), Voter: s.Suffrage == raft.Voter})
+	}
+	return list
 }
 
 // Removed reports whether this peer knows that it is no longer a member.

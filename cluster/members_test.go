@@ -412,7 +412,7 @@ func TestMemberThatMoved(t *testing.T) {
 }
 
 // All other members were replaced while a peer was down. The peer does not know the members that
-// call it, but accepts them.
+// call it. It accepts them once its settings name one of them.
 func TestAwayWhileAllOthersWereReplaced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
@@ -435,6 +435,10 @@ func TestAwayWhileAllOthersWereReplaced(t *testing.T) {
 		c.stop(id)
 	}
 	c.propose(c.nodes["m2"], "without those it knew")
+	c.tune = func(id string, cfg *Config) {
+		steady(id, cfg)
+		cfg.Join = []Peer{{ID: "m1", Address: c.address("m1")}}
+	}
 	c.start("n3")
 	c.same()
 	if _, err := c.nodes["n3"].WaitRead(short(t)); err != nil {

@@ -28,6 +28,8 @@ type Node struct {
 	lock  *os.File
 	data  *storage.Data
 	guard *storage.Guard // data with checks, for the Raft library
+	// Index up to which an earlier run of this peer has seen the log committed. Constant after open.
+	replayed uint64
 
 	port      *port.Port
 	transport *transport.Transport // Raft's messages, sent through port
@@ -57,7 +59,7 @@ func newNode(c Config) *Node {
 	}
 	n.stop = n.shutDown
 	n.futures.life = n.life
-	n.machine = machine.New(c.StateMachine, n.fail)
+	n.machine = machine.New(c.StateMachine, n.fail, n.configured)
 	n.alarms = alarm.NewSet(n.log)
 	n.hub = newHub()
 	n.queue = newQueue(n)
@@ -83,6 +85,7 @@ func (n *Node) open(ctx context.Context) (err error) {
 	}, memberLog{n}, n.alarms, storage.Options{SnapshotBytes: c.SnapshotBytes, BeforeStore: c.beforeStore, Logger: raftlogger.New(n.log)})
 	if err == nil {
 		n.guard = n.data.Guard(n.fail)
+		n.replayed = max(n.data.Log.Committed(), 1) // the first entry forms the cluster
 	}
 	return err
 }
@@ -123,7 +126,7 @@ type directory struct {
 	n *Node
 }
 
-func (d directory) RaftRuns() bool { return d.n.raft.Load() != nil }
+func (d directory) RaftRuns() bool { return d.n.raft.Load() != nil && d.IsVerified() }
 
 // run starts the goroutines that work in the background.
 func (n *Node) run() {

@@ -19,7 +19,7 @@ func peerWithLog(t *testing.T, log raft.LogStore) *Node {
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.data, n.machine, n.reads = &storage.Data{Cache: cache}, machine.New(&journal{}, n.fail), newReads(n)
+	n.data, n.machine, n.reads = &storage.Data{Cache: cache}, machine.New(&journal{}, n.fail, nil), newReads(n)
 	return n
 }
 

@@ -236,7 +236,7 @@ func TestRecoveryAsksWhoIsNewest(t *testing.T) {
 }
 
 // A removed peer is recovered by mistake. The other peers continue without it. Their incarnation is
-// lower now, and they may ask the recovered peer.
+// lower now, and the recovered peer tells them so.
 func TestRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
@@ -249,10 +249,17 @@ func TestRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
 	c.same()
 	_, _, err := Recover(context.Background(), c.recovery("n3"))
 	must(t, err)
-	c.stop("n2") // so that n1 has no leader, and asks the other peers
+	c.stop("n2") // a peer without a leader is the one that a recovery can stop
 	c.start("n3")
 	n1 := c.nodes["n1"]
-	eventually(t, "n1 has asked n3", func() bool { return n1.Err() != nil || errors.Is(n1.Status().Problem, ErrForeignData) })
+	n3 := c.nodes["n3"]
+	eventually(t, "n3 has told n1", func() bool {
+		conn, err := n3.port.Ready(short(t), "n1")
+		if err == nil {
+			_, err = peerpb.NewPeerClient(conn).Admit(short(t), &peerpb.AdmitRequest{Id: "n3", Scope: n3.members.Scope()})
+		}
+		return err == nil || n1.Err() != nil
+	})
 	if n1.Err() != nil {
 		t.Fatalf("n1 ended: %v", n1.Err())
 	}

@@ -16,7 +16,7 @@ type service struct {
 	n *Node
 }
 
-// Package membership answers the next three calls.
+// Package membership answers the next four calls.
 
 func (s service) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
 	return s.n.members.Form(ctx, req)
@@ -24,6 +24,10 @@ func (s service) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.For
 
 func (s service) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
 	return s.n.members.Admit(ctx, req)
+}
+
+func (s service) Members(ctx context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
+	return s.n.members.Members(ctx, req)
 }
 
 func (s service) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {

@@ -73,10 +73,10 @@ func TestDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 			c := newTestCluster(t, "n1", "n2", "n3")
 			c.tune = func(id string, cfg *Config) {
 				cfg.SnapshotBytes = 64 << 10
-				reluctant(id, cfg)
+				manual(id, cfg) // only a leader opens its snapshots
 			}
 			c.startAll()
-			l, late := c.leader(), c.follower().cfg.ID
+			l, late := c.elect("n1"), "n3"
 			c.stop(late)
 			writeUntilCompacted(t, c, l, 20)
 			damaged := map[string]bool{}
@@ -89,7 +89,9 @@ func TestDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 						making = true
 					} else if b, err := os.ReadFile(path); err == nil && !damaged[path] {
 						b[bytes.Index(b, place)+len(place)] ^= 1
-						damaged[path] = os.WriteFile(path, b, 0o600) == nil // otherwise the library has just removed it
+						// The leader must not see half of this write. A failure means that the snapshot was just removed.
+						spare := filepath.Join(c.dir, "damaged")
+						damaged[path] = os.WriteFile(spare, b, 0o600) == nil && os.Rename(spare, path) == nil
 					}
 				}
 				return making
@@ -112,7 +114,7 @@ func TestDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 			}
 			delete(c.nodes, l.cfg.ID)
 			c.start(late)
-			c.propose(c.leader(), "others go on")
+			c.propose(c.elect("n2"), "others go on")
 			c.same()
 		})
 	}

@@ -91,11 +91,7 @@ func (n *Node) Status() Status {
 	s.Term, s.LastIndex, s.CommitIndex = r.CurrentTerm(), r.LastIndex(), r.CommitIndex()
 	stats := r.Stats()
 	s.SnapshotIndex, _ = strconv.ParseUint(stats["last_snapshot_index"], 10, 64)
-	last := "last_log_term"
-	if s.LastIndex == s.SnapshotIndex { // the log may be empty, or end before the snapshot
-		last = "last_snapshot_term"
-	}
-	s.LastTerm, _ = strconv.ParseUint(stats[last], 10, 64)
+	s.LastTerm = position(stats).Term
 	s.CommitCommand = s.CommitIndex
 	if s.State != Stopped {
 		if command, err := n.reads.command(s.CommitIndex); err == nil {
@@ -108,9 +104,7 @@ func (n *Node) Status() Status {
 	} else if t := r.LastContact(); !t.IsZero() {
 		s.LastContact = time.Since(t)
 	}
-	for _, m := range r.GetConfiguration().Configuration().Servers {
-		s.Members = append(s.Members, Member{ID: string(m.ID), Address: string(m.Address), Voter: m.Suffrage == raft.Voter})
-	}
+	s.Members = membersOf(r.GetConfiguration().Configuration())
 	return s
 }
 

@@ -25,7 +25,7 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 	if !formed || !ms.running.Load() || ms.ctx.Err() != nil || ms.removed.Load() {
 		return &peerpb.AdmitResponse{}, nil
 	}
-	if from != req.GetId() && !ms.mayAskForOthers(from) {
+	if from != req.GetId() && !ms.IsMember(from) {
 		resp.Verdict = peerpb.AdmitResponse_VERDICT_WRONG_ID
 		return resp, nil
 	}
@@ -37,7 +37,7 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 	if ms.log.Leads() == 0 {
 		leader := ms.log.Leader()
 		// A question is forwarded only once.
-		if leader == "" || leader == from || ms.mayAskForOthers(from) && from != req.GetId() {
+		if leader == "" || leader == from || ms.IsMember(from) && from != req.GetId() {
 			return &peerpb.AdmitResponse{}, nil
 		}
 		resp, err := ms.askAdmit(ctx, leader, req)
@@ -57,14 +57,13 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 	if !tooOld {
 		ms.welcome(ctx, req)
 	}
+	resp.Position = ms.log.Position().proto() // before the configuration, which is then not older
 	conf := ms.log.Configuration()
-	for _, m := range conf.Servers {
-		resp.Members = append(resp.Members, &peerpb.Member{Id: string(m.ID), Address: string(m.Address)})
-	}
+	resp.Members = wireMembers(conf)
 	server, member := find(conf, req.GetId())
 	switch {
 	case !member:
-		resp.Verdict, resp.Members = peerpb.AdmitResponse_VERDICT_NO_MEMBER, nil
+		resp.Verdict, resp.Members, resp.Position = peerpb.AdmitResponse_VERDICT_NO_MEMBER, nil, nil
 	case tooOld:
 		resp.Verdict, resp.Level = peerpb.AdmitResponse_VERDICT_LEVEL, uses
 	case server.Suffrage == raft.Voter:
@@ -78,47 +77,6 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 		resp.Verdict = peerpb.AdmitResponse_VERDICT_LEARNER
 	}
 	return resp, nil
-}
-
-// mayAskForOthers reports whether the peer from is a member, and so may ask on behalf of others.
-func (ms *Members) mayAskForOthers(from string) bool {
-	_, ok := find(ms.log.Configuration(), from)
-	return ok
-}
-
-// IsMember reports whether the peer id counts as a member. Before this peer has a configuration, the
-// peers that its settings name are members.
-func (ms *Members) IsMember(id string) bool {
-	if conf := ms.log.Configuration(); len(conf.Servers) > 0 {
-		_, ok := find(conf, id)
-		return ok
-	}
-	for _, p := range ms.cfg.Peers {
-		if p.ID == id {
-			return true
-		}
-	}
-	for _, p := range ms.cfg.Join {
-		if p.ID == id {
-			return true
-		}
-	}
-	for _, p := range ms.marker.Load().GetPeers() {
-		if p.GetId() == id {
-			return true
-		}
-	}
-	return false
-}
-
-// Admits reports whether the peer id may open a connection. Every peer with a Nexus certificate may
-// ask whether it is a member: see OnlyMembers.
-//
-// Only members may open connections for Raft. A peer that knows no leader accepts all peers,
-// because its configuration may be old and may have none of the current members. This is safe: the
-// library checks the terms of all messages, and votes only for voters.
-func (ms *Members) Admits(id string, forRaft bool) bool {
-	return !forRaft || ms.IsMember(id) || ms.running.Load() && ms.log.Leader() == ""
 }
 
 // OnlyMembers refuses the calls of peers that are not members. Two calls are open to all peers:

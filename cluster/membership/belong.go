@@ -20,6 +20,10 @@ func (ms *Members) belong() {
 	defer t.Stop()
 	stranger := false // this peer was told that it does not belong, and Problem has the reason
 	var move move
+	if ms.unverified.Load() {
+		ms.refreshView()
+		ms.unverified.Store(false)
+	}
 	for {
 		select {
 		case <-ms.ctx.Done():
@@ -30,6 +34,11 @@ func (ms *Members) belong() {
 			continue
 		}
 		ms.overlook()
+		answered := true
+		if ms.log.Leader() == "" || ms.learned.Load() != nil {
+			answered = ms.refreshView()
+		}
+		ms.port.Recheck()
 		if ms.log.Leader() != "" {
 			ms.settled.Store(min(ms.settled.Load()+1, 2*int64(ms.cfg.Settled/ms.belongEvery())+2))
 			if _, member := find(ms.log.Configuration(), ms.cfg.ID); member && stranger {
@@ -43,7 +52,11 @@ func (ms *Members) belong() {
 			continue
 		}
 		ms.settled.Store(max(ms.settled.Load()-1, 0))
-		s, at, err := ms.ask(ms.ctx)
+		ids := ms.others(ms.view().Servers)
+		if !answered {
+			ids = ms.acquainted()
+		}
+		s, at, err := ms.ask(ms.ctx, ids)
 		if err != nil || ms.log.Leader() != "" {
 			continue
 		}

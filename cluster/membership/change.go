@@ -136,6 +136,9 @@ func (ms *Members) dismiss(ctx context.Context, now newest, member raft.Server, 
 	return ms.log.Change(ctx, how, member, now.index)
 }
 
+// MaxMembers is the largest number of members of a cluster.
+const MaxMembers = 100
+
 // mayAdd checks an addition. done reports that the cluster has this learner already.
 func mayAdd(c raft.Configuration, id, address string) (done bool, err error) {
 	if err := ValidID(id); err != nil {
@@ -144,8 +147,8 @@ func mayAdd(c raft.Configuration, id, address string) (done bool, err error) {
 	if err := validAddress(address); err != nil {
 		return false, err
 	}
-	if len(c.Servers) >= 100 {
-		return false, fmt.Errorf("%w: the cluster has 100 members", ErrInvalidChange)
+	if len(c.Servers) >= MaxMembers {
+		return false, fmt.Errorf("%w: the cluster has %d members", ErrInvalidChange, MaxMembers)
 	}
 	for _, s := range c.Servers {
 		switch same := string(s.Address) == address; {

@@ -87,11 +87,8 @@ func (ms *Members) Settled() bool {
 
 // hasSay reports whether the peer id is a voter, as far as this peer knows.
 func (ms *Members) hasSay(id string) bool {
-	if conf := ms.log.Configuration(); len(conf.Servers) > 0 {
-		s, ok := find(conf, id)
-		return ok && s.Suffrage == raft.Voter
-	}
-	return ms.IsMember(id)
+	s, ok := find(ms.view(), id)
+	return ok && s.Suffrage == raft.Voter
 }
 
 // apartTicks is how many ticks of belong the alarm stays on after the last message from a peer that

@@ -29,23 +29,27 @@ type standing struct {
 	members     []*peerpb.Member
 	level       uint32
 	succeeds    uint64
+	position    *peerpb.Position
 }
 
 func (s standing) scope() *peerpb.Scope {
 	return &peerpb.Scope{ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.succeeds}
 }
 
-// ask asks the peers that this peer knows, one after the other, until it gets an answer.
-func (ms *Members) ask(ctx context.Context) (s standing, at string, err error) {
+// ask asks the given peers, one after the other, until it gets an answer.
+func (ms *Members) ask(ctx context.Context, ids []string) (s standing, at string, err error) {
 	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
 	if ms.cfg.Levels != nil {
 		req.Level, _ = ms.cfg.Levels()
 	}
 	err = fmt.Errorf("%w: no peer to ask", port.ErrNotReady)
-	for _, id := range ms.acquainted() {
+	for _, id := range ids {
 		resp, askErr := ms.askAdmit(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
-			return standing{resp.GetVerdict(), resp.GetClusterId(), resp.GetIncarnation(), resp.GetMembers(), resp.GetLevel(), resp.GetSucceeds()}, id, nil
+			return standing{
+				resp.GetVerdict(), resp.GetClusterId(), resp.GetIncarnation(), resp.GetMembers(),
+				resp.GetLevel(), resp.GetSucceeds(), resp.GetPosition(),
+			}, id, nil
 		}
 		if askErr == nil {
 			askErr = fmt.Errorf("%w: peer %s knows no leader that could tell", port.ErrNotReady, id)
@@ -71,7 +75,7 @@ func (ms *Members) askAdmit(ctx context.Context, id string, req *peerpb.AdmitReq
 
 // joinStep asks to join the cluster. An error names the obstacle.
 func (ms *Members) joinStep(ctx context.Context) error {
-	s, at, err := ms.ask(ctx)
+	s, at, err := ms.ask(ctx, ms.acquainted())
 	if err != nil {
 		return err
 	}
@@ -101,7 +105,10 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	if ms.marker.Load() != nil {
 		return nil // prepared for forming, or admitted, in the meantime
 	}
-	m := &peerpb.Marker{ClusterId: s.clusterID, Incarnation: s.incarnation, Self: ms.cfg.ID, Peers: s.members, Joined: true, Succeeds: s.succeeds}
+	m := &peerpb.Marker{
+		ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.succeeds,
+		Self: ms.cfg.ID, Peers: s.members, Joined: true, JoinedAt: s.position,
+	}
 	if ms.joinsAlone(ms.cfg.ID) {
 		m.Learning = []*peerpb.Member{{Id: ms.cfg.ID, Address: ms.cfg.Advertise}}
 	}

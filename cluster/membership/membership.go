@@ -13,6 +13,8 @@
 //   - A peer without data takes part only when the cluster forms for the first time, or after an
 //     operator added it. In the second case it joins as a learner. A voter that lost its data stays
 //     out until an operator removes it.
+//   - Only members exchange Raft's messages with this peer. A peer never learns that a caller is a
+//     member from that caller alone.
 //   - The leader decides on a change with the newest configuration, which a majority has confirmed.
 //     The change fails when another change was made in between.
 //   - A voter loses its vote only when a majority of the remaining voters is alive.
@@ -28,6 +30,7 @@
 //	form.go, coldstart.go    begin a cluster, on the coordinator
 //	prepare.go               the same, on the other peers
 //	join.go                  lets this peer join a cluster
+//	view.go                  decides which peers count as members, also while this peer's log is old
 //	belong.go                finds out that this peer was removed
 //	fence.go                 finds out that a recovery left this peer or another one behind
 //	change.go                makes changes, on the leader
@@ -66,6 +69,8 @@ type Log interface {
 	Configuration() raft.Configuration
 	// ConfigurationIndex returns the index of that configuration, and whether it is committed.
 	ConfigurationIndex() (index uint64, committed bool, err error)
+	// Position returns the end of this peer's log. It is zero until Raft runs.
+	Position() Position
 	// Confirm returns nil once a majority of the voters has confirmed, after the call, that this
 	// peer leads.
 	Confirm(context.Context) error
@@ -136,6 +141,12 @@ type Members struct {
 	changing sync.Mutex  // held while this peer, as leader, changes the members
 	places   places
 
+	learned atomic.Pointer[view] // members that other peers reported, while this peer's log is older
+	// True from a start with earlier data until the other voters were asked for the members.
+	unverified atomic.Bool
+	// True when the log has reached the position at which this peer joined.
+	caughtUp atomic.Bool
+
 	removed atomic.Bool // the leader answered that this peer is not a member
 	// Ticks of belong that found a leader, minus those that found none. Bounded.
 	settled atomic.Int64
@@ -176,6 +187,7 @@ func Open(opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o 
 func (ms *Members) Start(p *port.Port) error {
 	ms.port = p
 	if _, _, formed := ms.Identity(); formed {
+		ms.unverified.Store(true)
 		return ms.start()
 	}
 	return nil

@@ -35,6 +35,7 @@ type fakeLog struct {
 
 func (l *fakeLog) Start() error                      { return nil }
 func (l *fakeLog) Leader() string                    { return "n1" }
+func (l *fakeLog) Position() Position                { return Position{} }
 func (l *fakeLog) Leads() uint64                     { return 7 }
 func (l *fakeLog) Configuration() raft.Configuration { return l.conf }
 func (l *fakeLog) ConfigurationIndex() (uint64, bool, error) {

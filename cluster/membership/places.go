@@ -78,6 +78,9 @@ func (ms *Members) Places(id string) (list []string) {
 		add(string(s.Address))
 	}
 	add(announced)
+	if s, ok := find(ms.view(), id); ok {
+		add(string(s.Address))
+	}
 	for _, configured := range [][]Peer{ms.cfg.Join, ms.cfg.Peers} {
 		for _, p := range configured {
 			if p.ID == id {
@@ -156,27 +159,17 @@ func (ms *Members) moved(p *move) {
 	}
 }
 
-// acquainted returns the ids of all other peers that this peer can find.
+// acquainted returns the ids of the other members, and then those of the peers that the settings name.
 func (ms *Members) acquainted() []string {
-	var ids []string
-	seen := map[string]bool{ms.cfg.ID: true}
-	add := func(id string) {
-		if !seen[id] {
-			seen[id] = true
+	return ms.others(slices.Concat(ms.view().Servers, ms.configured(ms.cfg.Join), ms.configured(ms.cfg.Peers)))
+}
+
+// others returns the ids of the servers, each once, without this peer's own.
+func (ms *Members) others(servers []raft.Server) (ids []string) {
+	for _, s := range servers {
+		if id := string(s.ID); id != ms.cfg.ID && !slices.Contains(ids, id) {
 			ids = append(ids, id)
 		}
-	}
-	for _, p := range ms.cfg.Join {
-		add(p.ID)
-	}
-	for _, p := range ms.cfg.Peers {
-		add(p.ID)
-	}
-	for _, p := range ms.marker.Load().GetPeers() {
-		add(p.GetId())
-	}
-	for _, s := range ms.log.Configuration().Servers {
-		add(string(s.ID))
 	}
 	return ids
 }

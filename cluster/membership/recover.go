@@ -277,7 +277,7 @@ func (p *stopped) fold(r Recovery, plan *peerpb.Recovery) error {
 		return nil
 	}
 	var failed error
-	sm := machine.New(r.StateMachine, func(err error) { failed = errors.Join(failed, err) })
+	sm := machine.New(r.StateMachine, func(err error) { failed = errors.Join(failed, err) }, nil)
 	after := uint64(0)
 	if len(list) > 0 {
 		_, rc, err := p.data.Snapshots.Open(list[0].ID)

@@ -55,9 +55,10 @@ type Snapshot interface {
 // library calls those methods from its goroutine for the state machine. At a start, it calls
 // Restore from the goroutine of Start. Any goroutine may call the other methods.
 type Machine struct {
-	sm   StateMachine
-	fail func(error)       // stops the peer
-	took measure.Histogram // time that sm took for entries
+	sm         StateMachine
+	fail       func(error) // stops the peer
+	configured func(index uint64, c raft.Configuration)
+	took       measure.Histogram // time that sm took for entries
 
 	stopped bool // owned by the library's goroutine
 	term    uint64
@@ -74,8 +75,14 @@ type waiter struct {
 	ch    chan struct{}
 }
 
-// New returns a Machine for the empty state machine sm. fail must stop the peer.
-func New(sm StateMachine, fail func(error)) *Machine { return &Machine{sm: sm, fail: fail} }
+// New returns a Machine for the empty state machine sm. fail must stop the peer. configured gets
+// each committed configuration from the library; it may be nil when the library does not run.
+func New(sm StateMachine, fail func(error), configured func(index uint64, c raft.Configuration)) *Machine {
+	return &Machine{sm: sm, fail: fail, configured: configured}
+}
+
+// StoreConfiguration implements raft.ConfigurationStore.
+func (m *Machine) StoreConfiguration(index uint64, c raft.Configuration) { m.configured(index, c) }
 
 // Result is the outcome of an entry. The library returns it to the proposer.
 type Result struct {

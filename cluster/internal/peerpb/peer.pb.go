@@ -389,7 +389,7 @@ func (x FormRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FormRequest_Step.Descriptor instead.
 func (FormRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{9, 0}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{12, 0}
 }
 
 type FormResponse_Verdict int32
@@ -447,7 +447,7 @@ func (x FormResponse_Verdict) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FormResponse_Verdict.Descriptor instead.
 func (FormResponse_Verdict) EnumDescriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{10, 0}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{13, 0}
 }
 
 type CallResponse_Status int32
@@ -502,7 +502,7 @@ func (x CallResponse_Status) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CallResponse_Status.Descriptor instead.
 func (CallResponse_Status) EnumDescriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{12, 0}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{15, 0}
 }
 
 // Scope says which cluster the sender belongs to. A peer of another cluster or
@@ -975,6 +975,7 @@ type AdmitResponse struct {
 	Members       []*Member              `protobuf:"bytes,4,rep,name=members,proto3" json:"members,omitempty"`
 	Level         uint32                 `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`
 	Succeeds      uint64                 `protobuf:"varint,6,opt,name=succeeds,proto3" json:"succeeds,omitempty"` // as in Scope
+	Position      *Position              `protobuf:"bytes,7,opt,name=position,proto3" json:"position,omitempty"`  // end of the leader's log when it had these members
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1051,17 +1052,174 @@ func (x *AdmitResponse) GetSucceeds() uint64 {
 	return 0
 }
 
+func (x *AdmitResponse) GetPosition() *Position {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+// Position is the end of a log. As in an election, the later term wins, and then the greater index.
+type Position struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Term          uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
+	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Position) Reset() {
+	*x = Position{}
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Position) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Position) ProtoMessage() {}
+
+func (x *Position) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Position.ProtoReflect.Descriptor instead.
+func (*Position) Descriptor() ([]byte, []int) {
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Position) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *Position) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+type MembersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Scope         *Scope                 `protobuf:"bytes,1,opt,name=scope,proto3" json:"scope,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MembersRequest) Reset() {
+	*x = MembersRequest{}
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MembersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MembersRequest) ProtoMessage() {}
+
+func (x *MembersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MembersRequest.ProtoReflect.Descriptor instead.
+func (*MembersRequest) Descriptor() ([]byte, []int) {
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *MembersRequest) GetScope() *Scope {
+	if x != nil {
+		return x.Scope
+	}
+	return nil
+}
+
+type MembersResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Members       []*Member              `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
+	Position      *Position              `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"` // end of the log that has these members
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MembersResponse) Reset() {
+	*x = MembersResponse{}
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MembersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MembersResponse) ProtoMessage() {}
+
+func (x *MembersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MembersResponse.ProtoReflect.Descriptor instead.
+func (*MembersResponse) Descriptor() ([]byte, []int) {
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *MembersResponse) GetMembers() []*Member {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *MembersResponse) GetPosition() *Position {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
 type Member struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	Learner       bool                   `protobuf:"varint,3,opt,name=learner,proto3" json:"learner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[8]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1073,7 +1231,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[8]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1086,7 +1244,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{8}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Member) GetId() string {
@@ -1103,6 +1261,13 @@ func (x *Member) GetAddress() string {
 	return ""
 }
 
+func (x *Member) GetLearner() bool {
+	if x != nil {
+		return x.Learner
+	}
+	return false
+}
+
 type FormRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Step          FormRequest_Step       `protobuf:"varint,1,opt,name=step,proto3,enum=spikeha.peer.v1.FormRequest_Step" json:"step,omitempty"`
@@ -1116,7 +1281,7 @@ type FormRequest struct {
 
 func (x *FormRequest) Reset() {
 	*x = FormRequest{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[9]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1128,7 +1293,7 @@ func (x *FormRequest) String() string {
 func (*FormRequest) ProtoMessage() {}
 
 func (x *FormRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[9]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1141,7 +1306,7 @@ func (x *FormRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FormRequest.ProtoReflect.Descriptor instead.
 func (*FormRequest) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{9}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FormRequest) GetStep() FormRequest_Step {
@@ -1193,7 +1358,7 @@ type FormResponse struct {
 
 func (x *FormResponse) Reset() {
 	*x = FormResponse{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[10]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1370,7 @@ func (x *FormResponse) String() string {
 func (*FormResponse) ProtoMessage() {}
 
 func (x *FormResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[10]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1383,7 @@ func (x *FormResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FormResponse.ProtoReflect.Descriptor instead.
 func (*FormResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{10}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FormResponse) GetVerdict() FormResponse_Verdict {
@@ -1274,7 +1439,7 @@ type CallRequest struct {
 
 func (x *CallRequest) Reset() {
 	*x = CallRequest{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[11]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1286,7 +1451,7 @@ func (x *CallRequest) String() string {
 func (*CallRequest) ProtoMessage() {}
 
 func (x *CallRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[11]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1299,7 +1464,7 @@ func (x *CallRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallRequest.ProtoReflect.Descriptor instead.
 func (*CallRequest) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{11}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CallRequest) GetKind() string {
@@ -1334,7 +1499,7 @@ type CallResponse struct {
 
 func (x *CallResponse) Reset() {
 	*x = CallResponse{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[12]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1346,7 +1511,7 @@ func (x *CallResponse) String() string {
 func (*CallResponse) ProtoMessage() {}
 
 func (x *CallResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[12]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1359,7 +1524,7 @@ func (x *CallResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallResponse.ProtoReflect.Descriptor instead.
 func (*CallResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{12}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CallResponse) GetStatus() CallResponse_Status {
@@ -1400,13 +1565,14 @@ type Marker struct {
 	Learning      []*Member              `protobuf:"bytes,12,rep,name=learning,proto3" json:"learning,omitempty"`                             // that it has added, and is to promote
 	Succeeds      uint64                 `protobuf:"varint,13,opt,name=succeeds,proto3" json:"succeeds,omitempty"`                            // of a recovered cluster: see Scope; 0: every lower incarnation
 	Apart         []uint64               `protobuf:"varint,14,rep,packed,name=apart,proto3" json:"apart,omitempty"`                           // incarnations recovered beside this one while it served: they end nothing here
+	JoinedAt      *Position              `protobuf:"bytes,15,opt,name=joined_at,json=joinedAt,proto3" json:"joined_at,omitempty"`             // with joined: end of the leader's log when its members were peers
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Marker) Reset() {
 	*x = Marker{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[13]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1418,7 +1584,7 @@ func (x *Marker) String() string {
 func (*Marker) ProtoMessage() {}
 
 func (x *Marker) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[13]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1431,7 +1597,7 @@ func (x *Marker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Marker.ProtoReflect.Descriptor instead.
 func (*Marker) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{13}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Marker) GetPhase() Phase {
@@ -1532,6 +1698,13 @@ func (x *Marker) GetApart() []uint64 {
 	return nil
 }
 
+func (x *Marker) GetJoinedAt() *Position {
+	if x != nil {
+		return x.JoinedAt
+	}
+	return nil
+}
+
 // Recovery is what an offline recovery is to come to.
 type Recovery struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1546,7 +1719,7 @@ type Recovery struct {
 
 func (x *Recovery) Reset() {
 	*x = Recovery{}
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[14]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1558,7 +1731,7 @@ func (x *Recovery) String() string {
 func (*Recovery) ProtoMessage() {}
 
 func (x *Recovery) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[14]
+	mi := &file_cluster_internal_peerpb_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1571,7 +1744,7 @@ func (x *Recovery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Recovery.ProtoReflect.Descriptor instead.
 func (*Recovery) Descriptor() ([]byte, []int) {
-	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{14}
+	return file_cluster_internal_peerpb_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Recovery) GetIncarnation() uint64 {
@@ -1674,7 +1847,7 @@ const file_cluster_internal_peerpb_peer_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x05scope\x18\x02 \x01(\v2\x16.spikeha.peer.v1.ScopeR\x05scope\x12\x14\n" +
 	"\x05level\x18\x03 \x01(\rR\x05level\x12\x18\n" +
-	"\aaddress\x18\x04 \x01(\tR\aaddress\"\x95\x03\n" +
+	"\aaddress\x18\x04 \x01(\tR\aaddress\"\xcc\x03\n" +
 	"\rAdmitResponse\x12@\n" +
 	"\averdict\x18\x01 \x01(\x0e2&.spikeha.peer.v1.AdmitResponse.VerdictR\averdict\x12\x1d\n" +
 	"\n" +
@@ -1682,7 +1855,8 @@ const file_cluster_internal_peerpb_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x121\n" +
 	"\amembers\x18\x04 \x03(\v2\x17.spikeha.peer.v1.MemberR\amembers\x12\x14\n" +
 	"\x05level\x18\x05 \x01(\rR\x05level\x12\x1a\n" +
-	"\bsucceeds\x18\x06 \x01(\x04R\bsucceeds\"\x9b\x01\n" +
+	"\bsucceeds\x18\x06 \x01(\x04R\bsucceeds\x125\n" +
+	"\bposition\x18\a \x01(\v2\x19.spikeha.peer.v1.PositionR\bposition\"\x9b\x01\n" +
 	"\aVerdict\x12\x13\n" +
 	"\x0fVERDICT_UNKNOWN\x10\x00\x12\x15\n" +
 	"\x11VERDICT_NO_MEMBER\x10\x01\x12\x13\n" +
@@ -1690,10 +1864,19 @@ const file_cluster_internal_peerpb_peer_proto_rawDesc = "" +
 	"\rVERDICT_VOTER\x10\x03\x12\x13\n" +
 	"\x0fVERDICT_FOREIGN\x10\x04\x12\x14\n" +
 	"\x10VERDICT_WRONG_ID\x10\x05\x12\x11\n" +
-	"\rVERDICT_LEVEL\x10\x06\"2\n" +
+	"\rVERDICT_LEVEL\x10\x06\"4\n" +
+	"\bPosition\x12\x12\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x04R\x05index\">\n" +
+	"\x0eMembersRequest\x12,\n" +
+	"\x05scope\x18\x01 \x01(\v2\x16.spikeha.peer.v1.ScopeR\x05scope\"{\n" +
+	"\x0fMembersResponse\x121\n" +
+	"\amembers\x18\x01 \x03(\v2\x17.spikeha.peer.v1.MemberR\amembers\x125\n" +
+	"\bposition\x18\x02 \x01(\v2\x19.spikeha.peer.v1.PositionR\bposition\"L\n" +
 	"\x06Member\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\aaddress\x18\x02 \x01(\tR\aaddress\"\x8f\x02\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x18\n" +
+	"\alearner\x18\x03 \x01(\bR\alearner\"\x8f\x02\n" +
 	"\vFormRequest\x125\n" +
 	"\x04step\x18\x01 \x01(\x0e2!.spikeha.peer.v1.FormRequest.StepR\x04step\x12\x1d\n" +
 	"\n" +
@@ -1737,7 +1920,7 @@ const file_cluster_internal_peerpb_peer_proto_rawDesc = "" +
 	"\rSTATUS_FAILED\x10\x01\x12\x17\n" +
 	"\x13STATUS_UNKNOWN_KIND\x10\x02\x12\x14\n" +
 	"\x10STATUS_TOO_LARGE\x10\x03\x12\x12\n" +
-	"\x0eSTATUS_FOREIGN\x10\x04\"\x9b\x04\n" +
+	"\x0eSTATUS_FOREIGN\x10\x04\"\xd3\x04\n" +
 	"\x06Marker\x12,\n" +
 	"\x05phase\x18\x01 \x01(\x0e2\x16.spikeha.peer.v1.PhaseR\x05phase\x12\x1d\n" +
 	"\n" +
@@ -1756,7 +1939,8 @@ const file_cluster_internal_peerpb_peer_proto_rawDesc = "" +
 	"\aawaited\x18\v \x03(\v2\x17.spikeha.peer.v1.MemberR\aawaited\x123\n" +
 	"\blearning\x18\f \x03(\v2\x17.spikeha.peer.v1.MemberR\blearning\x12\x1a\n" +
 	"\bsucceeds\x18\r \x01(\x04R\bsucceeds\x12\x14\n" +
-	"\x05apart\x18\x0e \x03(\x04R\x05apart\"\x98\x01\n" +
+	"\x05apart\x18\x0e \x03(\x04R\x05apart\x126\n" +
+	"\tjoined_at\x18\x0f \x01(\v2\x19.spikeha.peer.v1.PositionR\bjoinedAt\"\x98\x01\n" +
 	"\bRecovery\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x1b\n" +
 	"\tlast_term\x18\x02 \x01(\x04R\blastTerm\x12\x1d\n" +
@@ -1776,13 +1960,14 @@ const file_cluster_internal_peerpb_peer_proto_rawDesc = "" +
 	"\vPHASE_READY\x10\x02\x12\x11\n" +
 	"\rPHASE_STARTED\x10\x03\x12\x14\n" +
 	"\x10PHASE_RECOVERING\x10\x04\x12\x14\n" +
-	"\x10PHASE_SUPERSEDED\x10\x052\xf1\x02\n" +
+	"\x10PHASE_SUPERSEDED\x10\x052\xbf\x03\n" +
 	"\x04Peer\x12L\n" +
 	"\aPropose\x12\x1f.spikeha.peer.v1.ProposeRequest\x1a .spikeha.peer.v1.ProposeResponse\x12C\n" +
 	"\x04Form\x12\x1c.spikeha.peer.v1.FormRequest\x1a\x1d.spikeha.peer.v1.FormResponse\x12C\n" +
 	"\x04Call\x12\x1c.spikeha.peer.v1.CallRequest\x1a\x1d.spikeha.peer.v1.CallResponse\x12I\n" +
 	"\x06Change\x12\x1e.spikeha.peer.v1.ChangeRequest\x1a\x1f.spikeha.peer.v1.ChangeResponse\x12F\n" +
-	"\x05Admit\x12\x1d.spikeha.peer.v1.AdmitRequest\x1a\x1e.spikeha.peer.v1.AdmitResponseB6Z4github.com/spike-ha/spike-ha/cluster/internal/peerpbb\x06proto3"
+	"\x05Admit\x12\x1d.spikeha.peer.v1.AdmitRequest\x1a\x1e.spikeha.peer.v1.AdmitResponse\x12L\n" +
+	"\aMembers\x12\x1f.spikeha.peer.v1.MembersRequest\x1a .spikeha.peer.v1.MembersResponseB6Z4github.com/spike-ha/spike-ha/cluster/internal/peerpbb\x06proto3"
 
 var (
 	file_cluster_internal_peerpb_peer_proto_rawDescOnce sync.Once
@@ -1797,7 +1982,7 @@ func file_cluster_internal_peerpb_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_cluster_internal_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cluster_internal_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_cluster_internal_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_cluster_internal_peerpb_peer_proto_goTypes = []any{
 	(Outcome)(0),                // 0: spikeha.peer.v1.Outcome
 	(Phase)(0),                  // 1: spikeha.peer.v1.Phase
@@ -1815,13 +2000,16 @@ var file_cluster_internal_peerpb_peer_proto_goTypes = []any{
 	(*ChangeResponse)(nil),      // 13: spikeha.peer.v1.ChangeResponse
 	(*AdmitRequest)(nil),        // 14: spikeha.peer.v1.AdmitRequest
 	(*AdmitResponse)(nil),       // 15: spikeha.peer.v1.AdmitResponse
-	(*Member)(nil),              // 16: spikeha.peer.v1.Member
-	(*FormRequest)(nil),         // 17: spikeha.peer.v1.FormRequest
-	(*FormResponse)(nil),        // 18: spikeha.peer.v1.FormResponse
-	(*CallRequest)(nil),         // 19: spikeha.peer.v1.CallRequest
-	(*CallResponse)(nil),        // 20: spikeha.peer.v1.CallResponse
-	(*Marker)(nil),              // 21: spikeha.peer.v1.Marker
-	(*Recovery)(nil),            // 22: spikeha.peer.v1.Recovery
+	(*Position)(nil),            // 16: spikeha.peer.v1.Position
+	(*MembersRequest)(nil),      // 17: spikeha.peer.v1.MembersRequest
+	(*MembersResponse)(nil),     // 18: spikeha.peer.v1.MembersResponse
+	(*Member)(nil),              // 19: spikeha.peer.v1.Member
+	(*FormRequest)(nil),         // 20: spikeha.peer.v1.FormRequest
+	(*FormResponse)(nil),        // 21: spikeha.peer.v1.FormResponse
+	(*CallRequest)(nil),         // 22: spikeha.peer.v1.CallRequest
+	(*CallResponse)(nil),        // 23: spikeha.peer.v1.CallResponse
+	(*Marker)(nil),              // 24: spikeha.peer.v1.Marker
+	(*Recovery)(nil),            // 25: spikeha.peer.v1.Recovery
 }
 var file_cluster_internal_peerpb_peer_proto_depIdxs = []int32{
 	8,  // 0: spikeha.peer.v1.ProposeRequest.scope:type_name -> spikeha.peer.v1.Scope
@@ -1832,35 +2020,42 @@ var file_cluster_internal_peerpb_peer_proto_depIdxs = []int32{
 	3,  // 5: spikeha.peer.v1.ChangeResponse.verdict:type_name -> spikeha.peer.v1.ChangeResponse.Verdict
 	8,  // 6: spikeha.peer.v1.AdmitRequest.scope:type_name -> spikeha.peer.v1.Scope
 	4,  // 7: spikeha.peer.v1.AdmitResponse.verdict:type_name -> spikeha.peer.v1.AdmitResponse.Verdict
-	16, // 8: spikeha.peer.v1.AdmitResponse.members:type_name -> spikeha.peer.v1.Member
-	5,  // 9: spikeha.peer.v1.FormRequest.step:type_name -> spikeha.peer.v1.FormRequest.Step
-	16, // 10: spikeha.peer.v1.FormRequest.peers:type_name -> spikeha.peer.v1.Member
-	6,  // 11: spikeha.peer.v1.FormResponse.verdict:type_name -> spikeha.peer.v1.FormResponse.Verdict
-	1,  // 12: spikeha.peer.v1.FormResponse.phase:type_name -> spikeha.peer.v1.Phase
-	16, // 13: spikeha.peer.v1.FormResponse.peers:type_name -> spikeha.peer.v1.Member
-	8,  // 14: spikeha.peer.v1.CallRequest.scope:type_name -> spikeha.peer.v1.Scope
-	7,  // 15: spikeha.peer.v1.CallResponse.status:type_name -> spikeha.peer.v1.CallResponse.Status
-	1,  // 16: spikeha.peer.v1.Marker.phase:type_name -> spikeha.peer.v1.Phase
-	16, // 17: spikeha.peer.v1.Marker.peers:type_name -> spikeha.peer.v1.Member
-	22, // 18: spikeha.peer.v1.Marker.recovery:type_name -> spikeha.peer.v1.Recovery
-	16, // 19: spikeha.peer.v1.Marker.superseded:type_name -> spikeha.peer.v1.Member
-	16, // 20: spikeha.peer.v1.Marker.awaited:type_name -> spikeha.peer.v1.Member
-	16, // 21: spikeha.peer.v1.Marker.learning:type_name -> spikeha.peer.v1.Member
-	9,  // 22: spikeha.peer.v1.Peer.Propose:input_type -> spikeha.peer.v1.ProposeRequest
-	17, // 23: spikeha.peer.v1.Peer.Form:input_type -> spikeha.peer.v1.FormRequest
-	19, // 24: spikeha.peer.v1.Peer.Call:input_type -> spikeha.peer.v1.CallRequest
-	12, // 25: spikeha.peer.v1.Peer.Change:input_type -> spikeha.peer.v1.ChangeRequest
-	14, // 26: spikeha.peer.v1.Peer.Admit:input_type -> spikeha.peer.v1.AdmitRequest
-	10, // 27: spikeha.peer.v1.Peer.Propose:output_type -> spikeha.peer.v1.ProposeResponse
-	18, // 28: spikeha.peer.v1.Peer.Form:output_type -> spikeha.peer.v1.FormResponse
-	20, // 29: spikeha.peer.v1.Peer.Call:output_type -> spikeha.peer.v1.CallResponse
-	13, // 30: spikeha.peer.v1.Peer.Change:output_type -> spikeha.peer.v1.ChangeResponse
-	15, // 31: spikeha.peer.v1.Peer.Admit:output_type -> spikeha.peer.v1.AdmitResponse
-	27, // [27:32] is the sub-list for method output_type
-	22, // [22:27] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	19, // 8: spikeha.peer.v1.AdmitResponse.members:type_name -> spikeha.peer.v1.Member
+	16, // 9: spikeha.peer.v1.AdmitResponse.position:type_name -> spikeha.peer.v1.Position
+	8,  // 10: spikeha.peer.v1.MembersRequest.scope:type_name -> spikeha.peer.v1.Scope
+	19, // 11: spikeha.peer.v1.MembersResponse.members:type_name -> spikeha.peer.v1.Member
+	16, // 12: spikeha.peer.v1.MembersResponse.position:type_name -> spikeha.peer.v1.Position
+	5,  // 13: spikeha.peer.v1.FormRequest.step:type_name -> spikeha.peer.v1.FormRequest.Step
+	19, // 14: spikeha.peer.v1.FormRequest.peers:type_name -> spikeha.peer.v1.Member
+	6,  // 15: spikeha.peer.v1.FormResponse.verdict:type_name -> spikeha.peer.v1.FormResponse.Verdict
+	1,  // 16: spikeha.peer.v1.FormResponse.phase:type_name -> spikeha.peer.v1.Phase
+	19, // 17: spikeha.peer.v1.FormResponse.peers:type_name -> spikeha.peer.v1.Member
+	8,  // 18: spikeha.peer.v1.CallRequest.scope:type_name -> spikeha.peer.v1.Scope
+	7,  // 19: spikeha.peer.v1.CallResponse.status:type_name -> spikeha.peer.v1.CallResponse.Status
+	1,  // 20: spikeha.peer.v1.Marker.phase:type_name -> spikeha.peer.v1.Phase
+	19, // 21: spikeha.peer.v1.Marker.peers:type_name -> spikeha.peer.v1.Member
+	25, // 22: spikeha.peer.v1.Marker.recovery:type_name -> spikeha.peer.v1.Recovery
+	19, // 23: spikeha.peer.v1.Marker.superseded:type_name -> spikeha.peer.v1.Member
+	19, // 24: spikeha.peer.v1.Marker.awaited:type_name -> spikeha.peer.v1.Member
+	19, // 25: spikeha.peer.v1.Marker.learning:type_name -> spikeha.peer.v1.Member
+	16, // 26: spikeha.peer.v1.Marker.joined_at:type_name -> spikeha.peer.v1.Position
+	9,  // 27: spikeha.peer.v1.Peer.Propose:input_type -> spikeha.peer.v1.ProposeRequest
+	20, // 28: spikeha.peer.v1.Peer.Form:input_type -> spikeha.peer.v1.FormRequest
+	22, // 29: spikeha.peer.v1.Peer.Call:input_type -> spikeha.peer.v1.CallRequest
+	12, // 30: spikeha.peer.v1.Peer.Change:input_type -> spikeha.peer.v1.ChangeRequest
+	14, // 31: spikeha.peer.v1.Peer.Admit:input_type -> spikeha.peer.v1.AdmitRequest
+	17, // 32: spikeha.peer.v1.Peer.Members:input_type -> spikeha.peer.v1.MembersRequest
+	10, // 33: spikeha.peer.v1.Peer.Propose:output_type -> spikeha.peer.v1.ProposeResponse
+	21, // 34: spikeha.peer.v1.Peer.Form:output_type -> spikeha.peer.v1.FormResponse
+	23, // 35: spikeha.peer.v1.Peer.Call:output_type -> spikeha.peer.v1.CallResponse
+	13, // 36: spikeha.peer.v1.Peer.Change:output_type -> spikeha.peer.v1.ChangeResponse
+	15, // 37: spikeha.peer.v1.Peer.Admit:output_type -> spikeha.peer.v1.AdmitResponse
+	18, // 38: spikeha.peer.v1.Peer.Members:output_type -> spikeha.peer.v1.MembersResponse
+	33, // [33:39] is the sub-list for method output_type
+	27, // [27:33] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_cluster_internal_peerpb_peer_proto_init() }
@@ -1874,7 +2069,7 @@ func file_cluster_internal_peerpb_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_internal_peerpb_peer_proto_rawDesc), len(file_cluster_internal_peerpb_peer_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   15,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

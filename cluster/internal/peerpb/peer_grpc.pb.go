@@ -30,6 +30,7 @@ const (
 	Peer_Call_FullMethodName    = "/spikeha.peer.v1.Peer/Call"
 	Peer_Change_FullMethodName  = "/spikeha.peer.v1.Peer/Change"
 	Peer_Admit_FullMethodName   = "/spikeha.peer.v1.Peer/Admit"
+	Peer_Members_FullMethodName = "/spikeha.peer.v1.Peer/Members"
 )
 
 // PeerClient is the client API for Peer service.
@@ -47,6 +48,8 @@ type PeerClient interface {
 	// Admit tells a peer how it stands in the cluster. It is the one method that
 	// may be called by peers that are not members.
 	Admit(ctx context.Context, in *AdmitRequest, opts ...grpc.CallOption) (*AdmitResponse, error)
+	// Members returns the members in the log of the answering peer.
+	Members(ctx context.Context, in *MembersRequest, opts ...grpc.CallOption) (*MembersResponse, error)
 }
 
 type peerClient struct {
@@ -107,6 +110,16 @@ func (c *peerClient) Admit(ctx context.Context, in *AdmitRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *peerClient) Members(ctx context.Context, in *MembersRequest, opts ...grpc.CallOption) (*MembersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MembersResponse)
+	err := c.cc.Invoke(ctx, Peer_Members_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -122,6 +135,8 @@ type PeerServer interface {
 	// Admit tells a peer how it stands in the cluster. It is the one method that
 	// may be called by peers that are not members.
 	Admit(context.Context, *AdmitRequest) (*AdmitResponse, error)
+	// Members returns the members in the log of the answering peer.
+	Members(context.Context, *MembersRequest) (*MembersResponse, error)
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -146,6 +161,9 @@ func (UnimplementedPeerServer) Change(context.Context, *ChangeRequest) (*ChangeR
 }
 func (UnimplementedPeerServer) Admit(context.Context, *AdmitRequest) (*AdmitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Admit not implemented")
+}
+func (UnimplementedPeerServer) Members(context.Context, *MembersRequest) (*MembersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Members not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -258,6 +276,24 @@ func _Peer_Admit_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_Members_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MembersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).Members(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_Members_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).Members(ctx, req.(*MembersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -284,6 +320,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Admit",
 			Handler:    _Peer_Admit_Handler,
+		},
+		{
+			MethodName: "Members",
+			Handler:    _Peer_Members_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

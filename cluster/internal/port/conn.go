@@ -14,6 +14,7 @@ type Conn struct {
 	*tls.Conn
 	id       string
 	port     *Port
+	raft     bool // carries Raft's messages
 	oneByOne bool // dialled, and not for gRPC: each request waits for the answer to the previous one
 	old      *time.Timer
 	watched  func() // stops watching the other side's certificate; nil: the gate watches it
@@ -50,8 +51,22 @@ func (c *Conn) Close() error {
 	return c.err
 }
 
+// check closes a connection for Raft when the other side is not a member. The library itself
+// believes every sender.
+func (c *Conn) check() error {
+	if !c.raft || c.port.directory.IsMember(c.id) {
+		return nil
+	}
+	_ = c.Close()
+	return notMember(c.id)
+}
+
+// Read drops what arrives for Raft after the sender was removed.
 func (c *Conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
+	if refused := c.check(); refused != nil {
+		return 0, refused
+	}
 	if c.oneByOne {
 		c.mu.Lock()
 		c.answered = true
@@ -63,6 +78,9 @@ func (c *Conn) Read(b []byte) (int, error) {
 // Write refuses to begin another request on a connection that is due for replacement. No part of
 // the request was sent, and the library dials again after the error.
 func (c *Conn) Write(b []byte) (int, error) {
+	if err := c.check(); err != nil {
+		return 0, err
+	}
 	if c.oneByOne {
 		c.mu.Lock()
 		due := c.retire && c.answered
@@ -77,8 +95,8 @@ func (c *Conn) Write(b []byte) (int, error) {
 }
 
 func (p *Port) adopt(t *tls.Conn, id string, accepted bool) (*Conn, error) {
-	c := &Conn{Conn: t, id: id, port: p,
-		oneByOne: !accepted && t.ConnectionState().NegotiatedProtocol != alpnRPC}
+	protocol := t.ConnectionState().NegotiatedProtocol
+	c := &Conn{Conn: t, id: id, port: p, raft: protocol == alpnRaft, oneByOne: !accepted && protocol != alpnRPC}
 	age := p.ConnAge*4/5 + time.Duration(rand.Int64N(int64(p.ConnAge*2/5)+1)) // ± 20 %
 	p.mu.Lock()
 	defer p.mu.Unlock()

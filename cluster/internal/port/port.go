@@ -6,7 +6,8 @@
 //
 // The package assumes that Security proves ids, and that the Directory knows the members and their
 // addresses. It guarantees that a connection leads to the requested peer, and that it ends when that
-// peer is no longer trusted. An address is only a place to look for a peer, and a wrong address does
+// peer is no longer trusted. A connection for Raft carries bytes only while the other side is a
+// member. Each call and each question is checked by its receiver. An address is only a place to look for a peer, and a wrong address does
 // no harm. Package gate keeps strangers from using up the port.
 package port
 
@@ -15,7 +16,9 @@ import (
 	"crypto/tls"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -62,10 +65,10 @@ type Directory interface {
 	// Identity returns the id and the incarnation of this peer's cluster. ok is true once they are
 	// final.
 	Identity() (cluster [16]byte, incarnation uint64, ok bool)
-	// RaftRuns reports whether this peer can accept Raft's messages.
+	// RaftRuns reports whether this peer can exchange Raft's messages.
 	RaftRuns() bool
-	// Admits reports whether the peer id may open a connection, for Raft or for calls.
-	Admits(id string, raft bool) bool
+	// IsMember reports whether the peer id is a member now.
+	IsMember(id string) bool
 	// Places returns the addresses to try for the peer id, the likeliest first.
 	Places(id string) []string
 	// Found records the address at which the peer id was found.
@@ -138,8 +141,8 @@ func (l staling) Accept() (net.Conn, error) {
 	return c, err
 }
 
-// caller returns the peer that has opened a connection. It refuses those that are not members, and
-// unknown protocols. Members have the reserved places, so their addresses are preferred.
+// caller returns the peer that has opened a connection. It refuses unknown protocols, and Raft
+// from peers that are not members. Members have the reserved places, so others cannot keep them out.
 func (p *Port) caller(state tls.ConnectionState) (id string, reserved bool, err error) {
 	id, err = p.Security.Peer(state)
 	if err != nil {
@@ -149,10 +152,29 @@ func (p *Port) caller(state tls.ConnectionState) (id string, reserved bool, err 
 	if proto != alpnRaft && proto != alpnRPC && proto != alpnAsk {
 		return "", false, fmt.Errorf("peer %s speaks no protocol of ours", id)
 	}
-	if !p.directory.Admits(id, proto == alpnRaft) {
-		return "", false, fmt.Errorf("%w: %q is not a member", ErrWrongPeer, id)
+	member := p.directory.IsMember(id)
+	if !member && proto == alpnRaft {
+		return "", false, fmt.Errorf("%w; if the members were replaced while this peer was down, start it with "+
+			"--join and the members that 'spikectl cluster members' shows", notMember(id))
 	}
-	return id, true, nil
+	return id, member, nil
+}
+
+func notMember(id string) error { return fmt.Errorf("%w: %q is not a member", ErrWrongPeer, id) }
+
+// Recheck closes Raft's connections with peers that are no longer members. Such a connection carries
+// nothing in any case, but an idle one would stay open.
+func (p *Port) Recheck() {
+	for _, c := range p.open() {
+		_ = c.check()
+	}
+}
+
+// open returns the open connections.
+func (p *Port) open() []*Conn {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Collect(maps.Keys(p.conns))
 }
 
 func (p *Port) accept() {
@@ -219,15 +241,11 @@ func (p *Port) Close() {
 	p.asker.Close()
 	p.mu.Lock()
 	p.closed = true
-	conns := make([]*Conn, 0, len(p.conns))
-	for c := range p.conns {
-		conns = append(conns, c)
-	}
 	p.mu.Unlock()
 	_ = p.gate.Close()
 	_ = p.raft.Close()
 	_ = p.rpc.Close()
-	for _, c := range conns {
+	for _, c := range p.open() {
 		_ = c.Close()
 	}
 	p.wg.Wait()

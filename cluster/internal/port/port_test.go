@@ -28,7 +28,7 @@ var clusterID = [16]byte([]byte("0123456789abcdef"))
 
 func (book) Identity() ([16]byte, uint64, bool) { return clusterID, 3, true }
 func (book) RaftRuns() bool                     { return true }
-func (b book) Admits(id string, _ bool) bool    { return b[id] != "" }
+func (b book) IsMember(id string) bool          { return b[id] != "" }
 func (b book) Places(id string) (list []string) {
 	if b[id] != "" {
 		list = append(list, b[id])

@@ -26,6 +26,9 @@ func (s Stream) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 
 // Dial implements raft.StreamLayer.
 func (s Stream) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	if !s.port.directory.RaftRuns() {
+		return nil, ErrNotReady
+	}
 	// An unreachable peer must not delay a heartbeat for the whole RPC timeout.
 	ctx, cancel := context.WithTimeout(s.port.dialling, min(timeout, s.port.DialTimeout))
 	defer cancel()

@@ -1,0 +1,199 @@
+package membership
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+)
+
+// This file decides which peers count as members. The Raft library believes every sender, so this
+// decision is all that keeps another Nexus identity from writing the log.
+//
+// Normally the newest configuration in this peer's log decides. But that log can be old: it may lack
+// the leader, or still list a peer that was removed. So a peer asks the voters that it knows for their
+// members. It does so at its start, before it exchanges a message of Raft, and whenever it has no
+// leader. Only answers from logs that are newer than its own count:
+//
+//  1. A peer that one of these answers lacks is no member.
+//  2. An unknown peer that all of them list is a member, if their senders are a majority with this peer.
+//  3. If too few voters answer for that, the peers in Config.Join are asked, and need no majority.
+//
+// The result holds until this peer's log is as new as the answers. A sender that lies can keep this peer
+// out, but it cannot bring a peer in while an honest one answers.
+
+// Position is the end of a log.
+type Position struct{ Term, Index uint64 }
+
+// isAfter reports whether p is the end of a newer log than q, by the rule of Raft's elections
+// (section 5.4.1 of the Raft paper).
+func (p Position) isAfter(q Position) bool {
+	return p.Term > q.Term || p.Term == q.Term && p.Index > q.Index
+}
+
+func (p Position) proto() *peerpb.Position { return &peerpb.Position{Term: p.Term, Index: p.Index} }
+
+func positionOf(p *peerpb.Position) Position { return Position{p.GetTerm(), p.GetIndex()} }
+
+// view is a list of members, and the end of the log that has them.
+type view struct {
+	raft.Configuration
+	position Position
+}
+
+// IsMember reports whether the peer id counts as a member now.
+func (ms *Members) IsMember(id string) bool {
+	_, ok := find(ms.view(), id)
+	return ok
+}
+
+// IsVerified reports whether this peer has compared its members with the other voters since its start.
+// It must exchange no message of Raft before.
+func (ms *Members) IsVerified() bool { return !ms.unverified.Load() }
+
+// view returns the peers that count as members now.
+func (ms *Members) view() raft.Configuration {
+	if v := ms.learned.Load(); v != nil {
+		if v.position.isAfter(ms.log.Position()) {
+			return v.Configuration
+		}
+		ms.learned.CompareAndSwap(v, nil)
+	}
+	return ms.known()
+}
+
+// known returns the members by this peer's own data. A peer that joined replays old configurations, so
+// the list that it got at joining counts until it has caught up. A peer without data has only its settings.
+func (ms *Members) known() raft.Configuration {
+	m := ms.marker.Load()
+	if m.GetJoined() && !ms.caughtUp.Load() {
+		if positionOf(m.GetJoinedAt()).isAfter(ms.log.Position()) {
+			return configurationOf(m.GetPeers())
+		}
+		ms.caughtUp.Store(true)
+	}
+	if conf := ms.log.Configuration(); len(conf.Servers) > 0 {
+		return conf
+	}
+	conf := configurationOf(m.GetPeers())
+	for _, p := range slices.Concat(ms.cfg.Peers, ms.cfg.Join) {
+		conf.Servers = append(conf.Servers, server(p.ID, p.Address))
+	}
+	return conf
+}
+
+// configured returns the peers of a setting, without those that this peer knows to have left. Settings
+// are seldom cleaned up after a removal.
+func (ms *Members) configured(peers []Peer) (servers []raft.Server) {
+	m, known := ms.marker.Load(), ms.known()
+	once := configurationOf(slices.Concat(m.GetPeers(), m.GetSuperseded()))
+	for _, p := range peers {
+		_, is := find(known, p.ID)
+		if _, was := find(once, p.ID); is || !was {
+			servers = append(servers, server(p.ID, p.Address))
+		}
+	}
+	return servers
+}
+
+// refreshView asks other peers for their members, and reports whether one of them answered. It takes at
+// most two election timeouts.
+func (ms *Members) refreshView() (answered bool) {
+	known := ms.known()
+	voters := slices.DeleteFunc(slices.Clone(known.Servers), func(s raft.Server) bool { return s.Suffrage != raft.Voter })
+	ids := ms.others(voters)
+	// The number of other voters that make a majority, with this peer if it votes.
+	need := len(voters)/2 + 1 - (len(voters) - len(ids))
+	answers := ms.askMembers(ids)
+	if len(answers) < max(need, 1) {
+		if named := ms.askMembers(ms.others(ms.configured(ms.cfg.Join))); len(named) > 0 {
+			answers, need = append(answers, named...), 0
+		}
+	}
+	// A peer that follows a new leader must not forget it because no other peer answers.
+	if len(answers) > 0 || ms.log.Leader() == "" {
+		ms.learned.Store(merge(view{known, ms.log.Position()}, answers, need))
+	}
+	return len(answers) > 0
+}
+
+// merge returns the members on which all answers that are newer than own agree, or nil if none is newer.
+// With fewer than need such answers, the result has no member that own lacks.
+func merge(own view, answers []view, need int) *view {
+	newer := slices.DeleteFunc(answers, func(a view) bool { return !a.position.isAfter(own.position) })
+	if len(newer) == 0 {
+		return nil
+	}
+	if len(newer) < need {
+		newer = append(newer, own)
+	}
+	merged := newer[0]
+	for _, a := range newer[1:] {
+		merged.Servers = slices.DeleteFunc(merged.Servers, func(s raft.Server) bool {
+			_, listed := find(a.Configuration, string(s.ID))
+			return !listed
+		})
+		if a.position.isAfter(merged.position) {
+			merged.position = a.position
+		}
+	}
+	return &merged
+}
+
+// askMembers asks the given peers at once, and returns the answers that come within an election timeout.
+func (ms *Members) askMembers(ids []string) (answers []view) {
+	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.Election)
+	defer cancel()
+	var mu sync.Mutex // guards answers
+	var wait sync.WaitGroup
+	for _, id := range ids {
+		wait.Go(func() {
+			conn, err := ms.port.Ask(id)
+			if err != nil {
+				return
+			}
+			resp, err := peerpb.NewPeerClient(conn).Members(ctx, &peerpb.MembersRequest{Scope: ms.Scope()})
+			if err != nil || len(resp.GetMembers()) > MaxMembers {
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			answers = append(answers, view{configurationOf(resp.GetMembers()), positionOf(resp.GetPosition())})
+		})
+	}
+	wait.Wait()
+	return answers
+}
+
+// Members answers a member that asks for the members. The answer comes from this peer's own data, never
+// from what other peers have told it.
+func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
+	if !ms.running.Load() || ms.removed.Load() || !ms.Ours(req.GetScope()) {
+		return nil, status.Errorf(codes.FailedPrecondition, "%s does not run as a member of this cluster", ms.cfg.ID)
+	}
+	position := ms.log.Position() // before the members, which are then not older
+	return &peerpb.MembersResponse{Members: wireMembers(ms.known()), Position: position.proto()}, nil
+}
+
+func wireMembers(c raft.Configuration) (list []*peerpb.Member) {
+	for _, s := range c.Servers {
+		list = append(list, &peerpb.Member{Id: string(s.ID), Address: string(s.Address), Learner: s.Suffrage != raft.Voter})
+	}
+	return list
+}
+
+func configurationOf(list []*peerpb.Member) (c raft.Configuration) {
+	for _, m := range list {
+		s := server(m.GetId(), m.GetAddress())
+		if m.GetLearner() {
+			s.Suffrage = raft.Nonvoter
+		}
+		c.Servers = append(c.Servers, s)
+	}
+	return c
+}
