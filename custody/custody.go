@@ -114,6 +114,7 @@ type Custody struct {
 
 	collector *seal.Collector // collected recovery shares
 	keepers   *keepers
+	rosters   rosterAlarm
 	wake      chan struct{} // wakes the unsealing loop
 	// keyring orders the calls of seal.Follow: each view taken under it is newer than the previous
 	// one.

@@ -338,5 +338,11 @@ func (m *memory) Holds(context.Context) (slots []seal.Slot, err error) {
 
 func (m *memory) Status(context.Context) (keeper.Status, error) {
 	m.statuses.Add(1)
-	return keeper.Status{Version: "test"}, nil
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	status := keeper.Status{Version: "test"}
+	for slot := range m.shares {
+		status.Slots = append(status.Slots, keeper.HeldSlot{Slot: slot, Members: m.roster.IDs})
+	}
+	return status, nil
 }

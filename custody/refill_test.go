@@ -2,9 +2,11 @@ package custody_test
 
 import (
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/custody"
 	"github.com/spike-ha/spike-ha/seal/keeper"
 )
 
@@ -66,4 +68,25 @@ func TestKeepersLearnMissedMembers(t *testing.T) {
 		p.world.setMembers(6, "nexus-1", "nexus-2")
 		p.awaitMembers(k, "nexus-1", "nexus-2")
 	})
+}
+
+// A Keeper that keeps another roster, although it was told the members, is an alarm until it takes them.
+func TestAlarmForARosterThatStays(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	k := p.world.keepers[0]
+	plant := func(r keeper.Roster) {
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.roster = r
+	}
+	plant(keeper.Roster{IDs: []string{"nexus-1", "evil"}, Incarnation: 1, Index: 1 << 62})
+	p.world.setMembers(5, "nexus-1")
+	p.eventually("the alarm names the Keeper and the stranger", func() bool {
+		a := p.Alarms()
+		return len(a) == 1 && a[0].Kind == custody.AlarmRoster &&
+			strings.Contains(a[0].Detail, k.name) && strings.Contains(a[0].Detail, "evil")
+	})
+	plant(keeper.Roster{})
+	p.eventually("the alarm is over", func() bool { return len(p.Alarms()) == 0 })
 }

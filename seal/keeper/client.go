@@ -32,8 +32,8 @@ type ClientOptions struct {
 	TrustDomains []spiffeid.TrustDomain
 	// Source is the identity of this process.
 	Source *identity.Source
-	// Roster returns the members of the cluster, for the Keeper. If it is nil, the Keeper learns
-	// none.
+	// Roster returns the members of the cluster, for the Keeper. If it is nil, the Keeper gives
+	// the shares that this client places to this identity only.
 	Roster func() Roster
 }
 
@@ -53,10 +53,10 @@ type Client struct {
 var _ seal.Keeper = (*Client)(nil)
 
 // Bounds of the answers that the client reads. A status is longer, because it lists the clients of
-// the Keeper.
+// the Keeper, and a roster for each share.
 const (
 	maxAnswer       = 4 << 10
-	maxStatusAnswer = 64 << 10
+	maxStatusAnswer = 128 << 10
 )
 
 // connectionsPerClient bounds the requests that a client has in flight.

@@ -69,8 +69,8 @@ func TestCallsWaitInLinesByRoute(t *testing.T) {
 func TestAnswersAtTheirLimits(t *testing.T) {
 	t.Parallel()
 	for limit, ask := range map[int]func(*Client) error{
-		4 << 10:  func(c *Client) error { _, err := c.Holds(t.Context()); return err },
-		64 << 10: func(c *Client) error { _, err := c.Status(t.Context()); return err },
+		4 << 10:   func(c *Client) error { _, err := c.Holds(t.Context()); return err },
+		128 << 10: func(c *Client) error { _, err := c.Status(t.Context()); return err },
 	} {
 		full := "{}" + strings.Repeat(" ", limit-2)
 		for body, want := range map[string]bool{full: true, full + " ": false, "{": false} {

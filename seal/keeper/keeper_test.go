@@ -99,7 +99,8 @@ func serveOn(t testing.TB, l net.Listener, source *identity.Source, o keeper.Ser
 
 func client(t testing.TB, r *running, name string, source *identity.Source) *keeper.Client {
 	t.Helper()
-	c, err := keeper.NewClient(keeper.ClientOptions{Name: name, URL: r.url, TrustDomains: trust.Nexus, Source: source})
+	c, err := keeper.NewClient(keeper.ClientOptions{Name: name, URL: r.url, TrustDomains: trust.Nexus, Source: source,
+		Roster: func() keeper.Roster { return allPeers }})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -608,3 +609,6 @@ func (l *ledger) Commit(_ context.Context, c seal.Commitment, _ uint64) error {
 	l.state.Index++
 	return nil
 }
+
+// allPeers is the roster of tests that are not about members.
+var allPeers = keeper.Roster{IDs: []string{"", "n", "first", "nexus-1", "nexus-2", "greedy", "decent"}, Incarnation: 1, Index: 1}

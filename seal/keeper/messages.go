@@ -70,7 +70,7 @@ type slotWire struct {
 	Nonce       []byte `json:"nonce,omitempty"`
 	AsOf        uint64 `json:"as_of,omitempty"`
 	Current     bool   `json:"current,omitempty"`
-	// Members of the cluster; in requests that change what the Keeper holds.
+	// Members of the cluster; in requests that change what the Keeper holds, and in a status.
 	Members *Roster `json:"members,omitempty"`
 }
 
@@ -322,6 +322,12 @@ func heldSlots(list []slotWire) ([]HeldSlot, error) {
 			return nil, err
 		}
 		slots[i] = HeldSlot{Slot: slot, Current: w.Current}
+		if w.Members != nil {
+			if !validIDs(w.Members.IDs) {
+				return nil, errBadAnswer
+			}
+			slots[i].Members = w.Members.IDs
+		}
 	}
 	return slots, nil
 }
@@ -342,11 +348,17 @@ type statusWire struct {
 }
 
 func statusAnswer(s Status) []byte {
-	return mustJSON(statusWire{s.Version, s.Started, wireSlots(s.Slots), s.Askers})
+	slots := wireSlots(s.Slots)
+	for i, h := range s.Slots {
+		if len(h.Members) > 0 {
+			slots[i].Members = &Roster{IDs: h.Members}
+		}
+	}
+	return mustJSON(statusWire{s.Version, s.Started, slots, s.Askers})
 }
 
 // parseStatus parses a status. It ignores unknown fields, which a later release may add. Because a
-// Keeper may lie, the status is bounded and printable on a terminal, and no decision depends on it.
+// Keeper may lie, the status is bounded and printable on a terminal, and no right depends on it.
 func parseStatus(b []byte) (Status, error) {
 	var w statusWire
 	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxSlots || len(w.Askers) > maxAskers || !printable(w.Version) || !canEncode(w.Started) {

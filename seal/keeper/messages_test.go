@@ -3,6 +3,7 @@ package keeper
 import (
 	"bytes"
 	"encoding/json"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -192,7 +193,7 @@ func FuzzProveRequest(f *testing.F) {
 // The client must survive any answer of a Keeper, because Keepers may lie.
 func FuzzAnswers(f *testing.F) {
 	f.Add(proofAnswer([32]byte{1}))
-	f.Add(statusAnswer(Status{Version: "v1", Started: time.Unix(1, 0).UTC(), Slots: []HeldSlot{{someSlot, true}},
+	f.Add(statusAnswer(Status{Version: "v1", Started: time.Unix(1, 0).UTC(), Slots: []HeldSlot{{someSlot, true, []string{"a", "b"}}},
 		Askers: []Asking{{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()}}}))
 	f.Add([]byte(`{"slots":[{}]}`))
 	f.Add([]byte(`{"started":"2000-01-01T00:00:00+24:00"}`))
@@ -262,7 +263,7 @@ func TestSettleRequestIsStrict(t *testing.T) {
 		"id with a slash":        func(w *slotWire) { w.Members.IDs[0] = "a/b" },
 	} {
 		w := wireSlot(seal.Slot{Cluster: someSlot.Cluster, Set: someSlot.Set})
-		w.AsOf, w.Members = 1, &Roster{IDs: slices.Repeat([]string{strings.Repeat("n", 64)}, 256), Incarnation: 1, Index: 1}
+		w.AsOf, w.Members = 1, &Roster{IDs: slices.Repeat([]string{strings.Repeat("n", 64)}, maxMembers), Incarnation: 1, Index: 1}
 		change(&w)
 		if _, _, _, err := parseSettle(mustJSON(w)); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
@@ -276,18 +277,19 @@ func TestSettleRequestIsStrict(t *testing.T) {
 func TestStatusIsBoundedAndPrintable(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*Status){
-		"":                 func(*Status) {},
-		"long version":     func(s *Status) { s.Version += "x" },
-		"too many slots":   func(s *Status) { s.Slots = append(s.Slots, s.Slots[0]) },
-		"too many askers":  func(s *Status) { s.Askers = make([]Asking, maxAskers+1) },
-		"impossible slot":  func(s *Status) { s.Slots[0].Index++ },
-		"space in a peer":  func(s *Status) { s.Askers = []Asking{{Peer: " "}} },
-		"control in an op": func(s *Status) { s.Askers = []Asking{{Op: "\x7f"}} },
+		"":                    func(*Status) {},
+		"long version":        func(s *Status) { s.Version += "x" },
+		"too many slots":      func(s *Status) { s.Slots = append(s.Slots, s.Slots[0]) },
+		"too many askers":     func(s *Status) { s.Askers = make([]Asking, maxAskers+1) },
+		"control in a member": func(s *Status) { s.Slots[0].Members = []string{"\x1b"} },
+		"impossible slot":     func(s *Status) { s.Slots[0].Index++ },
+		"space in a peer":     func(s *Status) { s.Askers = []Asking{{Peer: " "}} },
+		"control in an op":    func(s *Status) { s.Askers = []Asking{{Op: "\x7f"}} },
 	} {
 		s := Status{Version: strings.Repeat("!~", 128), Slots: slices.Repeat([]HeldSlot{{Slot: someSlot}}, 1+maxPending)}
 		s.Slots[0].Current, s.Slots[0].Index = true, seal.MaxShares
 		change(&s)
-		if got, err := parseStatus(statusAnswer(s)); (err == nil) != (name == "") || err == nil && !slices.Equal(got.Slots, s.Slots) {
+		if got, err := parseStatus(statusAnswer(s)); (err == nil) != (name == "") || err == nil && !reflect.DeepEqual(got.Slots, s.Slots) {
 			t.Errorf("%q: %v, %v", name, got.Slots, err)
 		}
 	}

@@ -6,8 +6,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// Roster lists the members of the cluster that a Keeper serves. The Keeper gives shares to them
-// only. Peers send the roster with each share and each settling. The zero Roster says nothing.
+// Roster lists the members of a cluster. Peers send it with each share and each settling, and the
+// Keeper gives that share to them only. A roster never applies to another share than its sender has a
+// right to. The zero Roster stands for the sender alone.
 type Roster struct {
 	IDs []string `json:"ids,omitempty"` // of the peers, as in /spike/nexus/<id>
 	// Incarnation of the cluster's data, and commit index of the peer when it had these members. The
@@ -17,9 +18,8 @@ type Roster struct {
 	Index       uint64 `json:"index,omitempty"`
 }
 
-// maxMembers bounds a roster. The roster of a larger cluster is not sent, and its Keepers serve
-// every peer of their trust domains.
-const maxMembers = 256
+// maxMembers bounds a roster. No cluster has more members.
+const maxMembers = 100
 
 // maxMemberID is the largest length of the id of a peer.
 const maxMemberID = 64
@@ -28,8 +28,13 @@ func (r Roster) valid() bool {
 	if len(r.IDs) == 0 {
 		return r.Incarnation == 0 && r.Index == 0
 	}
-	return len(r.IDs) <= maxMembers && r.Incarnation > 0 && r.Index > 0 && !slices.ContainsFunc(r.IDs, func(id string) bool {
-		return len(id) > maxMemberID || spiffeid.ValidatePathSegment(id) != nil
+	return r.Incarnation > 0 && r.Index > 0 && validIDs(r.IDs)
+}
+
+// validIDs reports whether ids can be the members of a cluster. The empty id is that of /spike/nexus.
+func validIDs(ids []string) bool {
+	return len(ids) <= maxMembers && !slices.ContainsFunc(ids, func(id string) bool {
+		return len(id) > maxMemberID || id != "" && spiffeid.ValidatePathSegment(id) != nil
 	})
 }
 
@@ -37,5 +42,5 @@ func (r Roster) newerThan(old Roster) bool {
 	return r.Incarnation > old.Incarnation || r.Incarnation == old.Incarnation && r.Index > old.Index
 }
 
-// admits reports whether the peer may have shares. Without a roster every peer may.
-func (r Roster) admits(peer string) bool { return len(r.IDs) == 0 || slices.Contains(r.IDs, peer) }
+// lists reports whether the peer is one of the members.
+func (r Roster) lists(peer string) bool { return slices.Contains(r.IDs, peer) }

@@ -122,3 +122,67 @@ func TestMembersThatARecoveryLeftOut(t *testing.T) {
 	}
 	fetch("n3", later, seal.ErrNotMember)
 }
+
+// A stranger writes to a Keeper that has just restarted, with a roster that names itself and can never be
+// overtaken. That roster gives no right to a share that a member brings afterwards.
+func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
+	t.Parallel()
+	real := slot(1, 1, 1, 1)
+	for name, planted := range map[string]struct {
+		at      seal.Slot
+		settles bool
+	}{
+		"another set":           {at: slot(1, 1, 9, 1)},
+		"another set, settled":  {at: slot(1, 1, 9, 1), settles: true},
+		"the real set":          {at: real},
+		"the real set, settled": {at: real, settles: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, ctx := authority(t, "spike.ist"), t.Context()
+			r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+			peer := func(id string, index uint64, members ...string) *keeper.Client {
+				return member(t, a, r.url, id, keeper.Roster{IDs: members, Incarnation: 1, Index: index})
+			}
+			stranger := peer("evil", 1<<62, "n1", "n2", "evil")
+			plant := func() error {
+				err := stranger.Place(ctx, planted.at, share(9))
+				if planted.settles {
+					err = errors.Join(err, stranger.Settle(ctx, planted.at.Cluster, planted.at.Set, 1<<62))
+				}
+				return err
+			}
+			if err := errors.Join(plant(), peer("n1", 5, "n1", "n2").Place(ctx, real, share(7))); err != nil {
+				t.Fatal(err)
+			}
+			_ = plant() // whatever the Keeper answers, it must give nothing away
+			_ = stranger.Settle(ctx, real.Cluster, real.Set, 1<<62)
+			if _, err := stranger.Fetch(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+				t.Errorf("the stranger fetches the real share: %v", err)
+			}
+			removed := peer("n2", 5, "n1", "n2")
+			if _, err := removed.Fetch(ctx, real); err != nil {
+				t.Errorf("a member fetches the real share: %v", err)
+			}
+			_ = peer("n1", 6, "n1").Settle(ctx, real.Cluster, real.Set, 6) // stale beside a planted current share
+			if _, err := removed.Fetch(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+				t.Errorf("a removed member fetches the real share: %v", err)
+			}
+		})
+	}
+}
+
+// A share that came without a roster is for its sender alone.
+func TestShareWithoutRoster(t *testing.T) {
+	t.Parallel()
+	a, ctx, at := authority(t, "spike.ist"), t.Context(), slot(1, 1, 1, 1)
+	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+	if err := member(t, a, r.url, "n1", keeper.Roster{}).Place(ctx, at, share(7)); err != nil {
+		t.Fatal(err)
+	}
+	for id, want := range map[string]error{"n1": nil, "n2": seal.ErrNotMember} {
+		if _, err := member(t, a, r.url, id, keeper.Roster{}).Fetch(ctx, at); !errors.Is(err, want) {
+			t.Errorf("%s: %v, not %v", id, err, want)
+		}
+	}
+}

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -359,7 +360,12 @@ func (s *Server) native(w http.ResponseWriter, route string, id spiffeid.ID, bod
 func (s *Server) note(what string, id spiffeid.ID, slot seal.Slot, err error) {
 	args := []any{"op", what, "peer", id.String(), "cluster", slot.Cluster.String(), "set", fmt.Sprintf("%x", slot.Set), "index", slot.Index}
 	if errors.Is(err, seal.ErrNotMember) {
-		args = append(args, "members", strings.Join(s.vault.members().IDs, ","))
+		var members []string
+		for _, h := range s.vault.slots() {
+			members = append(members, h.Members...)
+		}
+		slices.Sort(members)
+		args = append(args, "members", strings.Join(slices.Compact(members), ","))
 	}
 	if err != nil {
 		s.log.Warn("refused a share operation", append(args, "reason", err.Error())...)

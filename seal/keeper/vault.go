@@ -9,13 +9,12 @@
 // Shares are in locked memory, never on disk and never in logs. A restart loses them, and an
 // unsealed Nexus peer places them again. The buffers of net/http and TLS are ordinary memory.
 //
-// The package assumes that the admitted Nexus peers may be stale or racing, but not malicious. Any
-// of them may replace a share.
+// The package assumes that members may be stale or racing, but not malicious. Other Nexus peers may be
+// malicious. They get no share that they did not bring, although they can occupy an empty Keeper.
 package keeper
 
 import (
 	"crypto/subtle"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -41,7 +40,25 @@ type held struct {
 	slot    seal.Slot
 	current bool // the share is settled; at most one is
 	share   *locked.Buffer
+	roster  Roster   // peers that may have this share
 	left    []string // members that a recovery left out while this share was here
+}
+
+// admits reports whether the peer may have this share.
+func (h *held) admits(peer string) bool { return h.roster.lists(peer) || slices.Contains(h.left, peer) }
+
+// learn replaces the roster by a newer one.
+func (h *held) learn(r Roster) {
+	if !r.newerThan(h.roster) {
+		return
+	}
+	gone := slices.DeleteFunc(slices.Clone(h.roster.IDs), r.lists)
+	h.left = slices.DeleteFunc(h.left, func(id string) bool { return slices.Contains(gone, id) })
+	if r.Incarnation > h.roster.Incarnation {
+		h.left = append(h.left, gone...)
+		h.left = h.left[max(0, len(h.left)-maxMembers):]
+	}
+	h.roster = r
 }
 
 // vault is the memory of a Keeper. Its rules:
@@ -55,11 +72,13 @@ type held struct {
 //   - A request to settle is also stale if it is based on an older state of the cluster than the
 //     last one. The order in which sets arrive does not show which is newer, because a refill may
 //     place an older one later.
-//   - Once it has a roster, it serves members only, with two exceptions. A peer that brings the very
-//     share that is held has the root key, and may bring a newer roster. And members that a recovery
-//     left out may still have the share that they could have before, because that recovery may have
-//     been a mistake, and their data the good one. A rekey ends that, and so does taking them in and
-//     removing them.
+//   - Each share has the roster that came with it, and only the peers in that roster get it or change
+//     that roster. So the roster of a planted share gives no right to a real one.
+//   - A peer that brings the very share that is held has the root key, and may bring a newer roster.
+//   - Members that a recovery left out may still have the share that they could have before. That
+//     recovery may have been a mistake, and their data the good one. A rekey ends that, and so does
+//     taking them in and removing them.
+//   - Only a member can add another set: see isMember.
 //
 // It is safe for concurrent use.
 type vault struct {
@@ -68,7 +87,6 @@ type vault struct {
 	incarnation uint64   // highest settled incarnation
 	// Highest log index with which the current share was settled; 0 if none was.
 	asOf        uint64
-	roster      Roster
 	shares      []*held // oldest first
 	retired     [][16]byte
 	contributed *locked.Buffer // SPIKE's bare contribution; our routes never read it
@@ -78,43 +96,37 @@ type vault struct {
 // share.
 func newVault(cluster [16]byte) *vault { return &vault{cluster: cluster} }
 
-// admit checks the cluster and the set of a request, and the peer that sent it. The caller holds mu.
-func (v *vault) admit(peer string, c seal.ClusterRef, set [16]byte) error {
-	switch {
+// admit checks the cluster and the set of a request, and the peer that sent it. It returns the share
+// of that set if there is one, also with ErrNotMember. The caller holds mu.
+func (v *vault) admit(peer string, c seal.ClusterRef, set [16]byte) (*held, error) {
+	switch h := v.find(c, set); {
 	case v.cluster != [16]byte{} && v.cluster != c.ID:
-		return seal.ErrForeignSet
+		return nil, seal.ErrForeignSet
 	case c.Incarnation < v.incarnation, slices.Contains(v.retired, set):
-		return seal.ErrStale
-	case v.roster.admits(peer):
-		return nil
+		return nil, seal.ErrStale
+	case h != nil && h.admits(peer), h == nil && v.isMember(peer):
+		return h, nil
+	default:
+		return h, seal.ErrNotMember
 	}
-	if h := v.find(c, set); h != nil && slices.Contains(h.left, peer) {
-		return nil
-	}
-	return seal.ErrNotMember
 }
 
-// learn replaces the roster by a newer one. The caller holds mu.
-func (v *vault) learn(r Roster) {
-	if !r.newerThan(v.roster) {
-		return
+// isMember reports whether the peer is in the roster of the current share. While no share is settled,
+// it must be in the rosters of all shares. The caller holds mu.
+func (v *vault) isMember(peer string) bool {
+	if i := slices.IndexFunc(v.shares, func(h *held) bool { return h.current }); i >= 0 {
+		return v.shares[i].roster.lists(peer)
 	}
-	gone := slices.DeleteFunc(slices.Clone(v.roster.IDs), func(id string) bool { return slices.Contains(r.IDs, id) })
+	return !slices.ContainsFunc(v.shares, func(h *held) bool { return !h.roster.lists(peer) })
+}
+
+// learn gives a newer roster to the shares that its sender may have. The caller holds mu.
+func (v *vault) learn(peer string, r Roster) {
 	for _, h := range v.shares {
-		h.left = slices.DeleteFunc(h.left, func(id string) bool { return slices.Contains(gone, id) })
-		if r.Incarnation > v.roster.Incarnation {
-			h.left = append(h.left, gone...)
-			h.left = h.left[max(0, len(h.left)-maxMembers):]
+		if h.admits(peer) {
+			h.learn(r)
 		}
 	}
-	v.roster = r
-}
-
-// members returns the roster.
-func (v *vault) members() Roster {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.roster
 }
 
 func (v *vault) find(c seal.ClusterRef, set [16]byte) *held {
@@ -130,20 +142,25 @@ func (v *vault) find(c seal.ClusterRef, set [16]byte) *held {
 func (v *vault) place(peer string, slot seal.Slot, share []byte, roster Roster) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	h := v.find(slot.Cluster, slot.Set)
-	err := v.admit(peer, slot.Cluster, slot.Set)
-	if errors.Is(err, seal.ErrNotMember) && h != nil && h.slot == slot && subtle.ConstantTimeCompare(h.share.Bytes(), share) == 1 {
-		err = nil
+	h, err := v.admit(peer, slot.Cluster, slot.Set)
+	if h != nil && h.slot == slot && subtle.ConstantTimeCompare(h.share.Bytes(), share) == 1 {
+		h.learn(roster)
+		v.learn(peer, roster)
+		return nil
 	}
 	if err != nil {
 		return err
 	}
-	v.learn(roster)
+	v.learn(peer, roster)
 	v.cluster = slot.Cluster.ID
-	buffer := keep(share)
-	if h != nil {
+	if len(roster.IDs) == 0 {
+		roster.IDs = []string{peer}
+	}
+	placed := held{slot: slot, share: keep(share), roster: roster}
+	if h != nil { // other bytes are another share: nothing of the previous roster stays
 		h.share.Destroy()
-		h.slot, h.share = slot, buffer
+		placed.current = h.current
+		*h = placed
 		return nil
 	}
 	pending := 0
@@ -155,7 +172,7 @@ func (v *vault) place(peer string, slot seal.Slot, share []byte, roster Roster) 
 	if pending >= maxPending {
 		v.drop(slices.IndexFunc(v.shares, func(h *held) bool { return !h.current }))
 	}
-	v.shares = append(v.shares, &held{slot: slot, share: buffer})
+	v.shares = append(v.shares, &placed)
 	return nil
 }
 
@@ -184,10 +201,10 @@ func (v *vault) missing() error {
 func (v *vault) fetch(peer string, slot seal.Slot, use func(share []byte) error) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if err := v.admit(peer, slot.Cluster, slot.Set); err != nil {
+	h, err := v.admit(peer, slot.Cluster, slot.Set)
+	if err != nil {
 		return err
 	}
-	h := v.find(slot.Cluster, slot.Set)
 	if h == nil || h.slot.Index != slot.Index {
 		return v.missing()
 	}
@@ -206,12 +223,16 @@ func (v *vault) prove(peer string, slot seal.Slot, keeper string, nonce [32]byte
 func (v *vault) settle(peer string, c seal.ClusterRef, set [16]byte, asOf uint64, roster Roster) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if err := v.admit(peer, c, set); err != nil {
+	h, err := v.admit(peer, c, set)
+	switch {
+	case err != nil:
 		return err
-	}
-	h := v.find(c, set)
-	if h == nil {
+	case h == nil:
 		return v.missing()
+	}
+	v.learn(peer, roster) // a removal must arrive, whatever else is wrong
+	if !h.current && !v.isMember(peer) {
+		return seal.ErrNotMember
 	}
 	if c.Incarnation > v.incarnation { // a higher incarnation has another log, with its own indexes
 		v.asOf = 0
@@ -220,7 +241,6 @@ func (v *vault) settle(peer string, c seal.ClusterRef, set [16]byte, asOf uint64
 		return seal.ErrStale
 	}
 	v.asOf = max(v.asOf, asOf)
-	v.learn(roster)
 	if h.current {
 		return nil
 	}
@@ -247,7 +267,7 @@ func (v *vault) slots() []HeldSlot {
 	defer v.mu.Unlock()
 	out := make([]HeldSlot, len(v.shares))
 	for i, h := range v.shares {
-		out[i] = HeldSlot{Slot: h.slot, Current: h.current}
+		out[i] = HeldSlot{Slot: h.slot, Current: h.current, Members: h.roster.IDs}
 	}
 	return out
 }
@@ -255,7 +275,8 @@ func (v *vault) slots() []HeldSlot {
 // HeldSlot describes a share that a Keeper has, without its bytes.
 type HeldSlot struct {
 	seal.Slot
-	Current bool // the share is settled
+	Current bool     // the share is settled
+	Members []string // ids of the peers in the share's roster; must not be changed
 }
 
 // String returns a readable form.
@@ -276,7 +297,7 @@ func (v *vault) contribute(share []byte) {
 func (v *vault) contribution(peer string, use func(share []byte)) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.contributed == nil || !v.roster.admits(peer) {
+	if v.contributed == nil || !v.isMember(peer) {
 		return false
 	}
 	use(v.contributed.Bytes())

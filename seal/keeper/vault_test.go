@@ -54,7 +54,7 @@ func TestOnlyTheLatestLeftOutMembersAreRemembered(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range uint64(maxMembers + 2) {
-		v.learn(Roster{IDs: []string{fmt.Sprint(i)}, Incarnation: i + 1, Index: 1})
+		v.shares[0].learn(Roster{IDs: []string{fmt.Sprint(i)}, Incarnation: i + 1, Index: 1})
 	}
 	for peer, want := range map[string]error{"0": seal.ErrNotMember, "1": nil} {
 		if _, err := v.prove(peer, someSlot, "k", [32]byte{}); !errors.Is(err, want) {

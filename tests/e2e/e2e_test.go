@@ -146,7 +146,10 @@ func TestWrongShare(t *testing.T) {
 	}
 	addresses := c.keeperAddresses()
 	liar, err := keeper.NewClient(keeper.ClientOptions{Name: keeperName(0), URL: addresses[keeperName(0)], Source: c.source("spike/nexus/" + peerName(0)), // only members may place shares
-		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("spike.ist")}})
+		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("spike.ist")},
+		Roster: func() keeper.Roster {
+			return keeper.Roster{IDs: []string{peerName(0), peerName(1), peerName(2)}, Incarnation: 1, Index: 1}
+		}})
 	if err != nil {
 		t.Fatal(err)
 	}
