@@ -9,6 +9,7 @@ import (
 	"runtime/debug"
 	"time"
 
+	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/internal/logs"
@@ -51,6 +52,7 @@ func readInto(cfg *Config) cli.ActionFunc {
 			return fmt.Errorf("unexpected argument %q; every setting is a flag", c.Args().First())
 		}
 		*cfg, err = FromCLI(c)
+		cfg.MemoryLimit = memoryLimit(cfg.Development)
 		return err
 	}
 }
@@ -69,6 +71,9 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 		// The state stays on the heap for the life of the process. A lower GC target saves a
 		// quarter of the memory, and costs a few percent of speed.
 		debug.SetGCPercent(50)
+	}
+	if _, err := memlimit.Set(); err != nil { // 90 % of the cgroup's limit, unless GOMEMLIMIT is set
+		log.Debug("the garbage collector does not know the memory limit", "error", err)
 	}
 	if err := seal.ProtectProcess(); err != nil {
 		log.Warn("keys in memory are less protected than they could be", "error", err)

@@ -130,6 +130,9 @@ type Config struct {
 	// APIListener and PeerListener, if not nil, replace the addresses above. They are for programs
 	// that run several peers in one process.
 	APIListener, PeerListener net.Listener
+	// MemoryLimit is the memory that this process may use, in bytes; 0 if it is not known. The program
+	// reads it from the system at its start.
+	MemoryLimit uint64
 	// Now, if not nil, is the clock. Tests use it to avoid waiting.
 	Now func() time.Time
 }

@@ -151,11 +151,18 @@ func writeIn(dir string) (file *os.File, at string, err error) {
 
 func (e *examination) memory() {
 	seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)}) // tries to lock memory
-	if _, err := seal.MemoryFault(); err != nil {
-		e.add("memory", Warning, "the system refuses to lock it: "+err.Error(), "raise RLIMIT_MEMLOCK (LimitMEMLOCK) to 64 KiB or more, or turn swap off: keys could reach swap")
-		return
+	_, fault := seal.MemoryFault()
+	if fault != nil {
+		e.add("memory", Warning, "the system refuses to lock it: "+fault.Error(),
+			"raise RLIMIT_MEMLOCK (LimitMEMLOCK) to 64 KiB or more, or turn swap off: keys could reach swap")
 	}
-	e.add("memory", Good, "keys can be locked in it", "")
+	problem, advice := memoryShortage(e.cfg.MemoryLimit, uint64(e.cfg.StateLimit))
+	if problem != "" {
+		e.add("memory", Warning, problem, advice+", or with --state-limit for a new cluster")
+	}
+	if fault == nil && problem == "" {
+		e.add("memory", Good, "keys can be locked in it, and no limit is too small for a full state", "")
+	}
 }
 
 func (e *examination) identity() bool {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
@@ -81,6 +82,42 @@ func (n *Node) bySetting(ctx context.Context, setting, op, detail string, change
 	return n.store.OfOwnAccord(setting, op, "setting "+setting, detail, change)
 }
 
+// membersChange is a committed change of the members.
+type membersChange struct {
+	index   uint64
+	members []cluster.Member
+}
+
+// membersChanged queues a change for the audit log. Raft calls it, and must not wait for a disk.
+func (n *Node) membersChanged(index uint64, members []cluster.Member) {
+	select {
+	case n.memberChanges <- membersChange{index, members}:
+	default:
+		n.log.Error("a change of the members is not in this peer's audit log: too many are waiting", "index", index)
+	}
+}
+
+// runMemberRecords records each committed change of the members. The record of a request lies only at the
+// peer that was asked. These records lie at every peer, and also show a change that no request explains.
+func (n *Node) runMemberRecords() {
+	for {
+		select {
+		case <-n.ctx.Done():
+			return
+		case change := <-n.memberChanges:
+			var list []string
+			for _, m := range change.members {
+				text := m.ID + "=" + m.Address
+				if !m.Voter {
+					text += " (learner)"
+				}
+				list = append(list, text)
+			}
+			_ = n.store.Observed("cluster.members.changed", strings.Join(list, ", "), change.index) // it logs a failure
+		}
+	}
+}
+
 // refusals maps errors of the cluster to the reasons that clients receive.
 var refusals = []struct {
 	err    error
@@ -91,6 +128,7 @@ var refusals = []struct {
 	{cluster.ErrChangeUnderWay, client.ReasonChangeUnderWay},
 	{cluster.ErrMember, "member_exists"},
 	{cluster.ErrSilentPeer, "peer_silent"},
+	{cluster.ErrForeignData, "foreign_data"},
 }
 
 // memberError returns the error for a change of the members. A change that the cluster refuses

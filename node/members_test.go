@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/audit"
+	"github.com/spike-ha/spike-ha/node"
 	"github.com/spike-ha/spike-ha/node/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -190,5 +192,47 @@ func wipedPeerComesBack(t *testing.T, lost string) {
 	}
 	if kept := lost != ""; kept != (fault == "") || kept != (len(report.Findings) == 0) || !kept && !strings.Contains(fault, "is not here") {
 		t.Errorf("fault %q, findings %v", fault, report.Findings)
+	}
+}
+
+// The peer that was asked records the request. Every peer records the change, also one that it did not ask for.
+func TestEveryPeerRecordsAChangeOfMembers(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 2})
+	nodetest.Eventually(t, "a learner is added", func() error {
+		return c.Client(nodetest.Role("superuser"), 0).AddMember(t.Context(), "witness", "127.0.0.1:1")
+	})
+	for i := range 2 {
+		nodetest.Eventually(t, "the change is on record", func() error {
+			files, err := filepath.Glob(filepath.Join(c.DataDir(i), "audit", "*.jsonl"))
+			for _, file := range files {
+				text, _ := os.ReadFile(file)
+				if regexp.MustCompile(`cluster.members.changed.*witness=127.0.0.1:1 \(learner\)`).Match(text) {
+					return nil
+				}
+			}
+			return errors.Join(fmt.Errorf("peer %d has no such record", i+1), err)
+		})
+	}
+}
+
+// A peer that has formed another cluster is refused with the reason, and not as "try again".
+func TestAddingAPeerWithForeignData(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	at, id, address := c.Join()
+	c.Stop(at)
+	c.Configure(at, func(cfg *node.Config) { cfg.Join, cfg.Peers = "", id+"="+address })
+	c.Start(at)
+	nodetest.Eventually(t, "it has formed a cluster of its own", func() error {
+		if h := c.Node(at).Health(); !h.Formed {
+			return fmt.Errorf("%+v", h)
+		}
+		return nil
+	})
+	var refused *secret.Error
+	err := c.Client(nodetest.Role("superuser"), 0).AddMember(t.Context(), id, address)
+	if !errors.As(err, &refused) || refused.Reason != "foreign_data" || !strings.Contains(refused.Message, "move raft/") {
+		t.Errorf("the refusal is %v", err)
 	}
 }

@@ -66,12 +66,13 @@ func (m metrics) core(s monitor.Sink, status cluster.Status) {
 		on := slices.ContainsFunc(status.Alarms, func(a cluster.Alarm) bool { return a.Kind == kind })
 		s.Flag("spike_alarm", alarmHelp, on, "kind", string(kind))
 	}
-	alarms := slices.Concat(n.backup.Alarms(), n.accord.Alarms())
-	for _, kind := range []string{accord.Alarm, backup.AlarmForeign, backup.AlarmCut, backup.AlarmStore} {
+	alarms := slices.Concat(n.backup.Alarms(), n.accord.Alarms(), n.custody.Alarms())
+	for _, kind := range []string{accord.Alarm, custody.AlarmRoster, backup.AlarmForeign, backup.AlarmCut, backup.AlarmStore} {
 		on := slices.ContainsFunc(alarms, func(a client.Alarm) bool { return a.Kind == kind })
 		s.Flag("spike_alarm", alarmHelp, on, "kind", kind)
 	}
 	s.Flag("spike_alarm", alarmHelp, len(n.clock.Alarms()) > 0, "kind", clock.Alarm)
+	s.Flag("spike_alarm", alarmHelp, len(n.memoryAlarms()) > 0, "kind", alarmMemoryLimit)
 	_, fault := seal.MemoryFault()
 	s.Flag("spike_alarm", alarmHelp, fault != nil, "kind", alarmMemory)
 	s.Flag("spike_alarm", alarmHelp, n.unsafeIdentity(), "kind", alarmAuthority)

@@ -82,6 +82,8 @@ type Node struct {
 	ctx    context.Context // ends when the node stops
 	cancel context.CancelFunc
 	loops  sync.WaitGroup
+
+	memberChanges chan membersChange // changes that are not in the audit log yet
 }
 
 // Start starts a peer. ctx bounds only the start. When it returns, the API listens. Health says
@@ -143,7 +145,8 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	n.machine.Observe(n.backup)
 	for _, loop := range []func(){n.custody.Run, n.backup.Run, func() { n.anchor.Run(n.ctx) }, func() { n.accord.Run(n.ctx) },
 		func() { outcomes.Run(n.ctx, n.audit, cfg.auditDir(), recorded, n.replica, log) },
-		func() { n.store.RunExpiry(n.ctx, n.replica.Leads) }, func() { n.store.RunQuotas(n.ctx, n.replica.Leads) }, n.runLead, n.runHand, n.runLevel, n.runDrain, n.runWatch} {
+		func() { n.store.RunExpiry(n.ctx, n.replica.Leads) }, func() { n.store.RunQuotas(n.ctx, n.replica.Leads) }, n.runLead, n.runHand, n.runLevel, n.runDrain, n.runWatch,
+		n.runMemberRecords} {
 		n.loops.Go(loop)
 	}
 	go n.ending() // runs until the cluster is shut down
@@ -229,10 +232,11 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 			return fmt.Errorf("the peer link cannot listen: %w", err)
 		}
 	}
+	n.memberChanges = make(chan membersChange, 1024)
 	n.cluster, err = cluster.Start(ctx, cluster.Config{
 		ID: n.cfg.ID, Dir: raftDir(n.cfg.DataDir), Listener: listener, Peers: list, Join: join, Advertise: n.cfg.Advertise,
 		ColdStart: n.cfg.RestoreLatest && len(list) > 0, Origin: origin{n}, AutoJoin: n.cfg.AutoJoin, TakeIn: n.takeIn,
-		DeadAfter: n.cfg.DeadPeerAfter, MinVoters: n.cfg.MinVoters, RemoveDead: n.removeDead,
+		DeadAfter: n.cfg.DeadPeerAfter, MinVoters: n.cfg.MinVoters, RemoveDead: n.removeDead, MembersChanged: n.membersChanged,
 		Levels:   func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
 		Security: links, StateMachine: machine{n.machine}, Logger: n.log.With("part", "cluster"),
 		Timing: cluster.Timing{Heartbeat: n.cfg.Heartbeat, Election: n.cfg.Heartbeat,

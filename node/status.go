@@ -175,7 +175,8 @@ func (n *Node) ownStatus() client.PeerStatus {
 	for _, a := range status.Alarms {
 		alarms = append(alarms, client.Alarm{Kind: string(a.Kind), Detail: a.Detail, Since: a.Since})
 	}
-	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms(), n.clock.Alarms())
+	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms(), n.clock.Alarms(), n.custody.Alarms(),
+		n.memoryAlarms())
 	if since, err := seal.MemoryFault(); err != nil {
 		alarms = append(alarms, client.Alarm{Kind: alarmMemory, Since: since,
 			Detail: "the system refuses to lock memory, so that keys could reach swap: raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer"})

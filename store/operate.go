@@ -52,6 +52,12 @@ func (s *Store) OfOwnAccord(id, op, by, detail string, act func() error) error {
 	return s.outcome(r, a, act())
 }
 
+// Observed durably records a change that the log committed at index, whichever peer asked for it.
+func (s *Store) Observed(op, detail string, index uint64) error {
+	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Decision: audit.Allow, By: "the log", Detail: detail, Index: index}
+	return s.record(Request{ID: "log", Caller: s.cfg.Self}, a, true)
+}
+
 // outcome records the outcome of a change whose intent was recorded.
 func (s *Store) outcome(r Request, outcome audit.Record, err error) error {
 	outcome.Phase, outcome.Result, outcome.By, outcome.Index = audit.PhaseOutcome, "ok", "", s.Index()

@@ -17,7 +17,8 @@ nexus:
   storageClass: ""
   resources:
     requests: {cpu: 100m, memory: 256Mi}
-    limits: {memory: 2Gi}
+    # Four times the state limit, which is 1 GiB unless env has SPIKE_NEXUS_STATE_LIMIT.
+    limits: {memory: 4Gi}
   # More settings, as environment variables: see "nexus --help".
   env: {}
 
