@@ -44,6 +44,8 @@ var defects = []defect{
 	{"refused-later", "freeze-asked", regexp.MustCompile("made later"), 0},
 	{"no-fsync", "power-loss-all", regexp.MustCompile("sets: "), 0},
 	{"names-believed", "archive-forged", regexp.MustCompile("a drill on"), 0},
+	{"removal-unchecked", "former-member", regexp.MustCompile("answers Raft's messages of the removed"), 0},
+	{"roster-shared", "former-member", regexp.MustCompile("gives its share to the removed"), 0},
 	{"handshakes-kept", "flood", unanswered, 0},
 	{"bodies-hold-places", "flood", unanswered, 0},
 	{"committed-deleted", "disk-forged", regexp.MustCompile("follows the forged leader"), 0},

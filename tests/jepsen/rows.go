@@ -60,6 +60,10 @@ var rows = []row{
 	{number: 38, what: "large values for a follower behind a narrow link", nemeses: []string{"links-narrow-values"}},
 	{number: 39, what: "an outsider adds objects to the archive: snapshots far ahead, the next segments, old keyrings", nemeses: []string{"archive-forged"}},
 	{number: 40, what: "a voter's disk is changed while it is stopped, so that it wins an election without what was committed", nemeses: []string{"disk-forged"}},
+	{
+		number: 41, nemeses: []string{"former-member"},
+		what: "a removed peer speaks Raft over old and new connections, and plants a roster in a restarted Keeper",
+	},
 }
 
 // full returns the nemeses of all rows, in order and without repetition.

@@ -10,6 +10,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/identity"
 	"github.com/spike-ha/spike-ha/internal/process"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"
@@ -106,8 +107,7 @@ func keepers() []Nemesis {
 				return Harm{}, err
 			}
 			defer source.Close()
-			liar, err := keeper.NewClient(keeper.ClientOptions{Name: harness.KeeperName(which), URL: t.Keeper(which).Address, Source: source,
-				TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(harness.TrustDomain)}})
+			liar, err := t.keeperClient(which, source, 1)
 			if err != nil {
 				return Harm{}, err
 			}
@@ -122,12 +122,7 @@ func keepers() []Nemesis {
 			}
 			// Wait for all shares, because a second wrong one would be too many.
 			undo := func(ctx context.Context) error {
-				return errors.Join(up(peers...), harness.Poll(ctx, func() error {
-					if k, err := t.Operator.VerifyKeepers(ctx); err != nil || k.Good < t.Keepers() {
-						return fmt.Errorf("of %d Keepers %d are good: %v", t.Keepers(), k.Good, err)
-					}
-					return nil
-				}))
+				return errors.Join(up(peers...), t.awaitKeepers(ctx))
 			}
 			slots, err := liar.Holds(ctx)
 			if err != nil || len(slots) == 0 {
@@ -146,6 +141,26 @@ func keepers() []Nemesis {
 			return Harm{What: "a wrong share: " + harness.KeeperName(which), Silenced: t.peers(), Undo: undo}, nil
 		}},
 	}
+}
+
+// keeperClient returns a client of Keeper i. Its roster names all peers, and has rank as its
+// incarnation and its index. The caller must close it.
+func (t *Target) keeperClient(i int, source *identity.Source, rank uint64) (*keeper.Client, error) {
+	return keeper.NewClient(keeper.ClientOptions{
+		Name: harness.KeeperName(i), URL: t.Keeper(i).Address, Source: source,
+		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(harness.TrustDomain)},
+		Roster:       func() keeper.Roster { return keeper.Roster{IDs: names(t.peers()), Incarnation: rank, Index: rank} },
+	})
+}
+
+// awaitKeepers waits until every Keeper has proven its share.
+func (t *Target) awaitKeepers(ctx context.Context) error {
+	return harness.Poll(ctx, func() error {
+		if k, err := t.Operator.VerifyKeepers(ctx); err != nil || k.Good < t.Keepers() {
+			return fmt.Errorf("of %d Keepers %d are good: %v", t.Keepers(), k.Good, err)
+		}
+		return nil
+	})
 }
 
 func (t *Target) keepers() (list []*process.Child) {
