@@ -13,7 +13,7 @@ export GOEXPERIMENT ?= runtimesecret
 PROTOS  := fsm/fsmpb/fsm.proto cluster/internal/peerpb/peer.proto seal/internal/sealpb/seal.proto snapshot/internal/archivepb/archive.proto
 
 .DEFAULT_GOAL := help
-.PHONY: help build gateway dev demo test test-all test-long test-gateway test-clients test-deploy test-kubernetes spire test-minio jepsen jepsen-full jepsen-soak jepsen-must-fail bench costs bench-full bench-gateway bench-all fuzz lint release fmt proto pins clean
+.PHONY: help build gateway dev demo test test-all test-flaky test-long test-gateway test-clients test-deploy test-kubernetes spire test-minio jepsen jepsen-full jepsen-soak jepsen-must-fail bench costs bench-full bench-gateway bench-all fuzz lint release fmt proto pins clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -44,9 +44,9 @@ slow_in = $(shell cd $(1) && grep -rl --include='*_test.go' $(addprefix --exclud
 # compiler writes at the same time, and a peer then says rightly that its disk hangs.
 MEMORY := $(shell d=/dev/shm; [ "$$(df --output=avail -k $$d 2>/dev/null | tail -n 1)" -gt 4000000 ] 2>/dev/null && \
 	! grep -q " $$d .*noexec" /proc/mounts && echo $$d)
-test test-all test-long test-packages test-programs test-gateway: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
+test test-all test-flaky test-long test-packages test-programs test-gateway: export TMPDIR := $(or $(TMPDIR),$(MEMORY),/tmp)
 # With the race detector, each program would otherwise sleep for a second before it exits.
-test test-all test-long test-packages test-programs test-gateway: export GORACE ?= atexit_sleep_ms=10
+test test-all test-flaky test-long test-packages test-programs test-gateway: export GORACE ?= atexit_sleep_ms=10
 # No cached results: many tests build the programs, and Go's cache does not notice when those change.
 TEST := test -race -count 1
 # Compiling takes as long as testing: everything here is compiled once, with the race detector.
@@ -65,6 +65,10 @@ test-all: ## the slow tests that "make test" leaves out: real programs under har
 	@$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' $(call slow_in,.,tests gateway tools bin); packages=$$?; \
 	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(SLOW)' $(call slow_in,tests,deploy) && \
 	$(GO) -C tools/release test ./... && exit $$packages
+
+# IN and RUN choose packages and tests; the module of the tests is "tests/...".
+test-flaky: ## each test of "make test" three times, beside a load on all cores; lists those that fail. COUNT=n IN=./node RUN=TestX
+	@GO='$(GO)' tools/flaky '$(IN)' -race -count $(or $(COUNT),3) -timeout 60m $(if $(RUN),-run '$(RUN)',-skip '$(LATER)')
 
 test-long: ## what takes minutes per case: long histories under faults, long fuzzing
 	SPIKE_TEST_LONG=1 $(GO) -C tests $(TEST) -timeout 60m -run '^(TestLinearizable|TestCounterUnderKills)$$' ./e2e
