@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"net/http"
+	"strings"
 
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/store"
@@ -27,8 +28,8 @@ type (
 		Ciphertext []byte `json:"ciphertext"`
 	}
 	wireEncrypt struct {
-		Plaintext []byte `json:"plaintext"`
-		Algorithm string `json:"algorithm"` // accepted and ignored, as in SPIKE
+		Plaintext []byte        `json:"plaintext"`
+		Algorithm wireAlgorithm `json:"algorithm"`
 	}
 	wireEncrypted struct {
 		Version    byte   `json:"version"`
@@ -37,16 +38,27 @@ type (
 		failed
 	}
 	wireDecrypt struct {
-		Version    int    `json:"version"`
-		Nonce      []byte `json:"nonce"`
-		Ciphertext []byte `json:"ciphertext"`
-		Algorithm  string `json:"algorithm"`
+		Version    int           `json:"version"`
+		Nonce      []byte        `json:"nonce"`
+		Ciphertext []byte        `json:"ciphertext"`
+		Algorithm  wireAlgorithm `json:"algorithm"`
 	}
 	wireDecrypted struct {
 		Plaintext []byte `json:"plaintext"`
 		failed
 	}
 )
+
+// wireAlgorithm is the name of the cipher in a request. There is only one, so other names are refused.
+type wireAlgorithm struct{}
+
+func (*wireAlgorithm) UnmarshalText(name []byte) error {
+	switch strings.NewReplacer("-", "", "_", "").Replace(strings.ToUpper(string(name))) {
+	case "", "AESGCM", "AES256GCM", "AESGCM256":
+		return nil
+	}
+	return secret.Invalid("algorithm", "the only one is AES-256-GCM")
+}
 
 // cipher calls stream if the content type is exactly that of streams, and json otherwise.
 func (s *Server) cipher(json, stream http.HandlerFunc) http.HandlerFunc {

@@ -15,7 +15,7 @@ func TestListsHaveALimit(t *testing.T) {
 	for n, taken := range map[int]bool{1: true, 1024: true, 1025: false, 100_000: false} {
 		var v struct{ Versions []uint64 }
 		body := `{"versions":[` + strings.Repeat("7,", n-1) + `7]}`
-		if err := api.Decode([]byte(body), &v, true); (err == nil) != taken || taken && len(v.Versions) != n {
+		if err := api.Decode([]byte(body), &v); (err == nil) != taken || taken && len(v.Versions) != n {
 			t.Errorf("a list of %d numbers: %v", n, err)
 		}
 	}
@@ -39,19 +39,17 @@ func TestBodiesAreMeasuredFirst(t *testing.T) {
 	type request struct {
 		Operations []struct{ Values map[string]string }
 	}
-	for _, strict := range []bool{true, false} {
-		for name, body := range map[string][]byte{"many keys": values(1, 1025), "very many keys": values(1, 60_000), "many keys in all": values(64, 1000)} {
-			var err error
-			if n := testing.AllocsPerRun(1, func() { err = api.Decode(body, &request{}, strict) }); err == nil || n > 10 {
-				t.Errorf("%s: %v after %.0f allocations", name, err, n)
-			}
+	for name, body := range map[string][]byte{"many keys": values(1, 1025), "very many keys": values(1, 60_000), "many keys in all": values(64, 1000)} {
+		var err error
+		if n := testing.AllocsPerRun(1, func() { err = api.Decode(body, &request{}) }); err == nil || n > 10 {
+			t.Errorf("%s: %v after %.0f allocations", name, err, n)
 		}
-		if err := api.Decode(values(1, 1024), &request{}, strict); err != nil {
-			t.Error(err)
-		}
-		if err := api.Decode(values(64, 120), &request{}, strict); err != nil {
-			t.Error(err)
-		}
+	}
+	if err := api.Decode(values(1, 1024), &request{}); err != nil {
+		t.Error(err)
+	}
+	if err := api.Decode(values(64, 120), &request{}); err != nil {
+		t.Error(err)
 	}
 }
 
@@ -64,20 +62,21 @@ func TestRulesOfBodies(t *testing.T) {
 	list := func(n int) string { return "[" + strings.Repeat("0,", n-1) + "0]" }
 	seven := `{"values":[` + strings.Repeat(list(1024)+",", 7)
 	commas := strings.Repeat(",", 1024)
-	check := func(body string, strict bool, why string) {
+	check := func(body string, why string) {
 		t.Helper()
 		var v struct {
-			A, Values any
-			N         int
+			A, Values, Custom any
+			N                 int
 		}
-		err := api.Decode([]byte(body), &v, strict)
+		err := api.Decode([]byte(body), &v)
 		if (err == nil) != (why == "") || err != nil && !strings.Contains(err.Error(), why) {
-			t.Errorf("%.40q, strict %v: %v, want %q", body, strict, err, why)
+			t.Errorf("%.40q: %v, want %q", body, err, why)
 		}
 	}
 	for why, bodies := range map[string][]string{
 		"": {`{}`, deep("a", 8), deep("values", 40), seven + list(1024) + "]}", `{"a":"\"` + commas + `"}`,
-			`{"a":["a","a","a"]}`, `{"a":"a","values":{"k":1,"K":2},"n":1}`},
+			`{"a":["a","a","a"]}`, `{"a":"a","values":{"k":1,"K":2},"n":1}`,
+			`{"values":{"k":null},"custom":{"k":null,"K":"","values":null}}`},
 		"nested too deeply": {deep("a", 9), deep("values", 41)},
 		"too many elements": {seven + list(1024) + ",0]}", "{" + commas, `{"":[],"\\":` + list(1025) + "}"},
 		"is empty":          {"", " "},
@@ -85,16 +84,14 @@ func TestRulesOfBodies(t *testing.T) {
 		"not valid JSON":    {",", "]", "{", `{"a`, `{"a":`, `{"values":}`, `{"values":[1,]}`},
 		"not a JSON object": {"[]", "null", "1,2"},
 		"something follows": {"{}{}", "{}x", "{}" + list(1025)},
-		"a key twice":       {`{"a":1,"A":1}`, `{"a":[{}],"a":1}`, `{"values":1,"valueſ":1}`, `{"a":{"k":1,"k":1}}`},
+		"a key twice": {`{"a":1,"A":1}`, `{"a":[{}],"a":1}`, `{"values":1,"valueſ":1}`, `{"a":{"k":1,"K":1}}`,
+			`{"custom":{"k":1,"k":1}}`},
+		"does not know":     {`{"b":1}`},
+		"a null":            {`{"n":null}`, `{"a":[1,null]}`, `{"a":[{"k":null}]}`, `{"values":null}`, `{"custom":null}`},
 		"not have the form": {`{"n":"x"}`, `{"n":1e999}`},
 	} {
 		for _, body := range bodies {
-			check(body, true, why)
-			check(body, false, why)
+			check(body, why)
 		}
-	}
-	for body, why := range map[string]string{`{"b":1}`: "does not know", `{"a":{"k":1,"K":1}}`: "a key twice"} {
-		check(body, true, why)
-		check(body, false, "")
 	}
 }

@@ -18,7 +18,7 @@ func (s *Server) list() http.HandlerFunc {
 		if !ok {
 			return
 		}
-		err := parsed(w, r, s.cfg.BodyLimit, true, func(q client.ListRequest) error {
+		err := parsed(w, r, s.cfg.BodyLimit, nil, func(q client.ListRequest) error {
 			names, err := s.cfg.Store.List(r.Context(), request, store.ListQuery(q))
 			if err != nil {
 				return err
@@ -43,7 +43,7 @@ func (s *Server) listAll() http.HandlerFunc {
 		request, err := s.open(w, r)
 		request.Spike = true
 		if err == nil {
-			err = parsed(w, r, s.cfg.BodyLimit, false, func(struct{}) error {
+			err = parsed(w, r, s.cfg.BodyLimit, wireNullable, func(struct{}) error {
 				names, err := s.cfg.Store.ListAll(r.Context(), request)
 				if err != nil {
 					return err
@@ -67,7 +67,7 @@ func (s *Server) listPolicies() http.HandlerFunc {
 		if !ok {
 			return
 		}
-		err := parsed(w, r, s.cfg.BodyLimit, true, func(struct{}) error {
+		err := parsed(w, r, s.cfg.BodyLimit, nil, func(struct{}) error {
 			list, err := s.cfg.Store.ListPolicies(r.Context(), request)
 			if err != nil {
 				return err

@@ -19,30 +19,27 @@ import (
 func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 	st := s.cfg.Store
 	routes[client.RouteSecretPut] = post(s, func(ctx context.Context, r store.Request, q client.PutRequest) (client.ChangeAnswer, error) {
+		if q.Values == nil {
+			return client.ChangeAnswer{}, errNoValues
+		}
 		if err := q.Values.SetBinary(q.Binary); err != nil {
 			return client.ChangeAnswer{}, err
 		}
 		return changed(st.PutSecret(ctx, r, q.Path, q.Values, q.ExpectedVersion))
 	})
-	routes[client.RouteSecretGet] = post(s, func(ctx context.Context, r store.Request, q client.PathRequest) (client.SecretAnswer, error) {
+	routes[client.RouteSecretGet] = post(s, func(ctx context.Context, r store.Request, q client.GetRequest) (client.SecretAnswer, error) {
 		v, err := st.GetSecret(ctx, r, q.Path, q.Version)
 		return client.SecretAnswer{Values: v.JSON, Binary: v.Binary, Version: v.Version, Created: v.Created, Index: v.Index}, err
 	})
 	routes[client.RouteSecretList] = s.list()
-	routes[client.RouteSecretDelete] = post(s, func(ctx context.Context, r store.Request, q client.VersionsRequest) (client.ChangeAnswer, error) {
-		return changed(st.DeleteVersions(ctx, r, q.Path, q.Versions))
-	})
-	routes[client.RouteSecretUndelete] = post(s, func(ctx context.Context, r store.Request, q client.VersionsRequest) (client.ChangeAnswer, error) {
-		return changed(st.UndeleteVersions(ctx, r, q.Path, q.Versions))
-	})
-	routes[client.RouteSecretDestroy] = post(s, func(ctx context.Context, r store.Request, q client.VersionsRequest) (client.ChangeAnswer, error) {
-		return changed(st.DestroyVersions(ctx, r, q.Path, q.Versions))
-	})
+	routes[client.RouteSecretDelete] = s.changeVersions(st.DeleteVersions)
+	routes[client.RouteSecretUndelete] = s.changeVersions(st.UndeleteVersions)
+	routes[client.RouteSecretDestroy] = s.changeVersions(st.DestroyVersions)
 	routes[client.RouteSecretPurge] = post(s, func(ctx context.Context, r store.Request, q client.PathRequest) (client.ChangeAnswer, error) {
 		return changed(st.PurgeSecret(ctx, r, q.Path))
 	})
 	routes[client.RouteSecretMetadata] = post(s, func(ctx context.Context, r store.Request, q client.PathRequest) (client.MetadataAnswer, error) {
-		m, err := st.GetMetadata(ctx, r, q.Path, q.Version)
+		m, err := st.GetMetadata(ctx, r, q.Path, 0)
 		return metadataAnswer(m), err
 	})
 	routes[client.RouteMetadataPut] = post(s, func(ctx context.Context, r store.Request, q client.MetadataRequest) (client.ChangeAnswer, error) {
@@ -147,6 +144,24 @@ func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 	routes[client.RouteHealth] = s.health
 }
 
+// A missing or empty list is the usual result of a mistake in the caller. It must not select a default.
+var (
+	errNoValues   = secret.Invalid("values", "they are missing; an empty secret is written as {}")
+	errNoVersions = secret.Invalid("versions", "the list is empty; name at least one version")
+)
+
+// changeVersions returns the handler of delete, undelete or destroy.
+func (s *Server) changeVersions(
+	change func(context.Context, store.Request, string, []secret.Version) (store.Changed, error),
+) http.HandlerFunc {
+	return post(s, func(ctx context.Context, r store.Request, q client.VersionsRequest) (client.ChangeAnswer, error) {
+		if q.Versions != nil && len(q.Versions) == 0 {
+			return client.ChangeAnswer{}, errNoVersions
+		}
+		return changed(change(ctx, r, q.Path, q.Versions))
+	})
+}
+
 // begin authenticates a native request and checks its form. If it returns false, it has already
 // sent the answer.
 func (s *Server) begin(w http.ResponseWriter, r *http.Request, method string) (store.Request, bool) {
@@ -160,6 +175,8 @@ func (s *Server) begin(w http.ResponseWriter, r *http.Request, method string) (s
 		send(w, http.StatusMethodNotAllowed, client.Failure{Code: secret.CodeInvalid, Message: "this route takes " + method, Request: request.ID})
 	case r.URL.RawQuery != "":
 		s.sendFailure(w, request, secret.Invalid("query", "native routes take none; write it into the body"))
+	case method == http.MethodGet && r.ContentLength != 0:
+		s.sendFailure(w, request, secret.Invalid("request body", "this route takes none"))
 	default:
 		return request, true
 	}
@@ -180,7 +197,7 @@ func postUpTo[Q, A any](s *Server, limit int64, operation func(context.Context, 
 			return
 		}
 		var answer A
-		err := parsed(w, r, limit, true, func(query Q) (err error) {
+		err := parsed(w, r, limit, nil, func(query Q) (err error) {
 			answer, err = operation(r.Context(), request, query)
 			return err
 		})
@@ -193,15 +210,15 @@ func postUpTo[Q, A any](s *Server, limit int64, operation func(context.Context, 
 	}
 }
 
-// parsed runs operation with the body of r, of at most limit bytes.
-func parsed[Q any](w http.ResponseWriter, r *http.Request, limit int64, strict bool, operation func(Q) error) error {
+// parsed runs operation with the body of r, of at most limit bytes. The fields in nullable may be null.
+func parsed[Q any](w http.ResponseWriter, r *http.Request, limit int64, nullable []string, operation func(Q) error) error {
 	body, err := readBody(w, r, limit)
 	if err != nil {
 		return err
 	}
 	defer clear(body)
 	var query Q
-	if err := decode(body, &query, strict); err != nil {
+	if err := decode(body, &query, nullable...); err != nil {
 		return err
 	}
 	return operation(query)
@@ -220,7 +237,7 @@ func (s *Server) action(action admin.Action) http.HandlerFunc {
 			if body, err = readBody(w, r, s.cfg.BodyLimit); err != nil {
 				return err
 			}
-			return decode(body, q, true)
+			return decode(body, q)
 		})
 		if err != nil {
 			s.sendFailure(w, request, err)
@@ -280,6 +297,12 @@ func operations(list []client.Operation) ([]store.Op, error) {
 	}
 	ops := make([]store.Op, len(list))
 	for i, o := range list {
+		switch {
+		case o.Op == string(store.OpPut) && o.Values == nil:
+			return nil, store.OfOperation(i+1, errNoValues)
+		case o.Versions != nil && len(o.Versions) == 0:
+			return nil, store.OfOperation(i+1, errNoVersions)
+		}
 		if err := o.Values.SetBinary(o.Binary); err != nil {
 			return nil, store.OfOperation(i+1, err)
 		}

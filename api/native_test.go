@@ -642,22 +642,21 @@ func FuzzDecode(f *testing.F) {
 	for _, s := range []string{``, `{}`, `{"path":"a","values":{"k":"v"}}`, `{"path":"a","PATH":"b"}`, `{"a":[{"b":1},{"b":2}]}`, `{"k":"\ud83d\udd11"}`,
 		`{"k":"\ud800"}`, `{"values":{"a":"1","A":"2"}}`, `[[[[[[[[[[`, `{"a":1}{}`, `nul`, `{"operations":[{"op":"put","path":"a","values":{"a":"1","A":"2"}},{"op":"purge","OP":"put"}]}`, "{\"\xff\":1}", `{"ver\u017fions":[],"versions":[]}`, `{"\\u":"\\ud800"}`,
 		`{"x":{"values":{"a":1,"a":2}}}`, `{"values":{"values":{"a":1,"a":2}}}`, `{"values":{"a":"&","0":"0"}}`, `{"values":{"<":["<>\u0026` + "\u2028" + `"]}}`} {
-		f.Add([]byte(s), true)
-		f.Add([]byte(s), false)
+		f.Add([]byte(s))
 	}
-	f.Fuzz(func(t *testing.T, body []byte, strict bool) {
+	f.Fuzz(func(t *testing.T, body []byte) {
 		sent := bytes.Clone(body)
 		var put client.PutRequest
-		err := api.Decode(body, &put, strict)
+		err := api.Decode(body, &put)
 		if !bytes.Equal(body, sent) {
 			t.Fatal("the body was changed")
 		}
 		var versions client.VersionsRequest
-		api.Decode(body, &versions, strict)
+		api.Decode(body, &versions)
 		var policy client.Policy
-		api.Decode(body, &policy, strict)
+		api.Decode(body, &policy)
 		var transaction client.TransactRequest
-		api.Decode(body, &transaction, strict)
+		api.Decode(body, &transaction)
 		if err != nil {
 			if secret.CodeOf(err) != secret.CodeInvalid {
 				t.Fatalf("an error of code %q", secret.CodeOf(err))
@@ -674,7 +673,7 @@ func FuzzDecode(f *testing.F) {
 			t.Fatal(err)
 		}
 		var second client.PutRequest
-		if err := api.Decode(again, &second, true); err != nil {
+		if err := api.Decode(again, &second); err != nil {
 			t.Fatalf("%s decoded to %s, which is refused: %v", body, again, err)
 		}
 		if second.Path != put.Path || len(second.Values) != len(put.Values) {

@@ -15,8 +15,8 @@ import (
 func decodePlain(body []byte, v any) bool {
 	p := plain{body}
 	switch v := v.(type) {
-	case *client.PathRequest:
-		var q client.PathRequest
+	case *client.GetRequest:
+		var q client.GetRequest
 		ok := p.skip(`{"path":`) && p.text(&q.Path) && (!p.skip(`,"version":`) || p.number(&q.Version)) && p.end()
 		if ok {
 			*v = q

@@ -18,7 +18,7 @@ import (
 )
 
 var (
-	plainGet = client.PathRequest{Path: "tenants/acme/db/creds"}
+	plainGet = client.GetRequest{Path: "tenants/acme/db/creds"}
 	plainPut = client.PutRequest{Path: "tenants/acme/db/creds", Values: secret.Texts(map[string]string{"user": "app", "password": strings.Repeat("x", 256)})}
 	plainGot = client.SecretAnswer{Values: json.RawMessage(`{"password":"x","user":"app"}`), Version: 3, Created: time.Unix(1, 2).UTC(), Index: 4}
 )
@@ -33,9 +33,9 @@ func TestPlainFormsAreKnown(t *testing.T) {
 		most float64
 		do   func() error
 	}{
-		"get":              {2, func() error { return api.Decode(get, new(client.PathRequest), true) }},
-		"get of a version": {2, func() error { return api.Decode(old, new(client.PathRequest), true) }},
-		"put":              {14, func() error { return api.Decode(put, new(client.PutRequest), true) }},
+		"get":              {2, func() error { return api.Decode(get, new(client.GetRequest)) }},
+		"get of a version": {2, func() error { return api.Decode(old, new(client.GetRequest)) }},
+		"put":              {14, func() error { return api.Decode(put, new(client.PutRequest)) }},
 		"answer":           {2, func() error { _, err := api.Marshal(plainGot); return err }},
 	} {
 		var err error
@@ -74,8 +74,8 @@ func FuzzPlainRequests(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		spaced := append(bytes.Clone(body), '\n')
-		for _, v := range [][2]any{{new(client.PathRequest), new(client.PathRequest)}, {new(client.PutRequest), new(client.PutRequest)}} {
-			err, general := api.Decode(body, v[0], true), api.Decode(spaced, v[1], true)
+		for _, v := range [][2]any{{new(client.GetRequest), new(client.GetRequest)}, {new(client.PutRequest), new(client.PutRequest)}} {
+			err, general := api.Decode(body, v[0]), api.Decode(spaced, v[1])
 			if (err == nil) != (general == nil) || err == nil && !reflect.DeepEqual(v[0], v[1]) {
 				t.Fatalf("%q: %+v, %v; with white space: %+v, %v", body, v[0], err, v[1], general)
 			}
@@ -119,8 +119,8 @@ func BenchmarkJSON(b *testing.B) {
 	get, _ := json.Marshal(plainGet)
 	put, _ := json.Marshal(plainPut)
 	for name, do := range map[string]func() error{
-		"get":    func() error { return api.Decode(get, new(client.PathRequest), true) },
-		"put":    func() error { return api.Decode(put, new(client.PutRequest), true) },
+		"get":    func() error { return api.Decode(get, new(client.GetRequest)) },
+		"put":    func() error { return api.Decode(put, new(client.PutRequest)) },
 		"answer": func() error { _, err := api.Marshal(plainGot); return err },
 	} {
 		b.Run(name, func(b *testing.B) {

@@ -34,7 +34,7 @@ func (s *Server) restoreLive() http.HandlerFunc {
 			return
 		}
 		var q client.RestoreArchiveRequest
-		if err := decode(body, &q, true); err != nil {
+		if err := decode(body, &q); err != nil {
 			s.sendFailure(w, request, err)
 			return
 		}

@@ -338,6 +338,11 @@ func (s *Server) open(w http.ResponseWriter, r *http.Request) (store.Request, er
 	request.Caller = s.cfg.Domains.ParseCaller(peer.TrustDomain().Name(), peer.Path())
 	request.Seen = new(uint64)
 	request.Outdated = func() bool { return s.outdated(r) }
+	for _, name := range usualHeaders {
+		if len(r.Header[name]) > 1 {
+			return request, secret.Invalid(name, "it is given twice")
+		}
+	}
 	if request.Write, err = writeID(r.Header); err == nil {
 		request.Consistency, request.Token, err = consistency(r.Header)
 	}
@@ -382,8 +387,6 @@ func writeID(h http.Header) (store.WriteID, error) {
 		return parseWriteID(own)
 	case own != "":
 		return store.WriteID{}, secret.Invalid(client.HeaderIdempotencyKey, "a request has one, or a "+client.HeaderWriteID+", not both")
-	case len(keys) > 1:
-		return store.WriteID{}, secret.Invalid(client.HeaderIdempotencyKey, "it is given twice")
 	}
 	return parseKey(keys[0], h.Values(client.HeaderIndex))
 }

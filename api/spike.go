@@ -29,8 +29,9 @@ type (
 		Version int    `json:"version"`
 	}
 	wirePut struct {
-		Path   string        `json:"path"`
-		Values secret.Values `json:"values"` // texts
+		Path   string     `json:"path"`
+		Values wireValues `json:"values"`
+		Err    string     `json:"err"` // unused, but part of the SDK's request
 	}
 	wireVersions struct {
 		Path     string `json:"path"`
@@ -92,8 +93,8 @@ type (
 		failed
 	}
 	wireShard struct {
-		ID    int       `json:"id"`
-		Shard *[32]byte `json:"shard"`
+		ID    int    `json:"id"`
+		Shard []byte `json:"shard"` // a list of 32 numbers; an array would cut or pad other lengths
 	}
 	wireProgress struct {
 		Collected int  `json:"collected"`
@@ -107,22 +108,40 @@ type (
 	}
 )
 
+// wireNullable are the fields for which SPIKE's SDK sends null if its caller passes nil.
+var wireNullable = []string{"values", "versions", "permissions", "shard", "plaintext", "nonce", "ciphertext"}
+
+// wireValues are the texts of a put. The SDK always sends the field. A request without it is probably a get
+// or a delete that has lost its action.
+type wireValues struct {
+	texts   secret.Values
+	isGiven bool
+}
+
+func (v *wireValues) UnmarshalJSON(object []byte) error {
+	v.isGiven = true
+	return v.texts.UnmarshalJSON(object)
+}
+
 // wireRoutes returns the handler of the SPIKE protocol. Every call is a POST. The path and the
-// query parameter "action" must exactly match an operation. Other requests get 400, or 503
+// whole query must exactly match an operation. Other requests get 400, or 503
 // while this peer has no keys.
 func (s *Server) wireRoutes() http.HandlerFunc {
 	st := s.cfg.Store
 	routes := map[string]http.HandlerFunc{
 		client.WireSecrets: wire(s, func(ctx context.Context, r store.Request, q wirePut) (failed, error) {
-			for _, value := range q.Values {
+			if !q.Values.isGiven {
+				return failed{}, errNoValues
+			}
+			for _, value := range q.Values.texts {
 				if !value.IsText() {
 					return failed{}, secret.Invalid("values", "this protocol has only texts")
 				}
 			}
-			_, err := st.PutSecret(ctx, r, q.Path, q.Values, nil)
+			_, err := st.PutSecret(ctx, r, q.Path, q.Values.texts, nil)
 			return failed{}, err
 		}),
-		client.WireSecrets + "?get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireData, error) {
+		client.WireSecrets + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireData, error) {
 			v, err := st.GetSecret(ctx, r, q.Path, wireNumber(q.Version))
 			if err != nil {
 				return wireData{}, err
@@ -130,23 +149,23 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			data, err := wireTexts(v.JSON)
 			return wireData{Data: data}, err
 		}),
-		client.WireSecrets + "?delete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
+		client.WireSecrets + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
 			_, err := st.DeleteVersions(ctx, r, q.Path, wireNumbers(q.Versions))
 			return failed{}, err
 		}),
-		client.WireSecrets + "?undelete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
+		client.WireSecrets + "?action=undelete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
 			_, err := st.UndeleteVersions(ctx, r, q.Path, wireNumbers(q.Versions))
 			return failed{}, err
 		}),
-		client.WireSecrets + "?list": s.listAll(),
-		client.WireMetadata + "?get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireMetadata, error) {
+		client.WireSecrets + "?action=list": s.listAll(),
+		client.WireMetadata + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireMetadata, error) {
 			m, err := st.GetMetadata(ctx, r, q.Path, wireNumber(q.Version))
 			return toWireMetadata(m), err
 		}),
 		client.WirePolicy: wire(s, func(ctx context.Context, r store.Request, q wirePolicyPut) (failed, error) {
 			return failed{}, s.wirePutPolicy(ctx, r, q)
 		}),
-		client.WirePolicy + "?get": wire(s, func(ctx context.Context, r store.Request, q wireID) (wirePolicy, error) {
+		client.WirePolicy + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wireID) (wirePolicy, error) {
 			p, err := st.GetPolicy(ctx, r, q.ID)
 			if err != nil {
 				return wirePolicy{}, err
@@ -154,11 +173,11 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			return wirePolicy{Name: p.Name, SPIFFEID: policy.ToWire(p.SPIFFEID), Path: policy.ToWire(p.Path),
 				Permissions: p.Permissions.Names(), Created: p.CreatedAt, Updated: p.UpdatedAt}, nil
 		}),
-		client.WirePolicy + "?delete": wire(s, func(ctx context.Context, r store.Request, q wireID) (failed, error) {
+		client.WirePolicy + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireID) (failed, error) {
 			_, err := st.DeletePolicy(ctx, r, q.ID)
 			return failed{}, err
 		}),
-		client.WirePolicy + "?list": wire(s, func(ctx context.Context, r store.Request, q wireFilter) (wirePolicies, error) {
+		client.WirePolicy + "?action=list": wire(s, func(ctx context.Context, r store.Request, q wireFilter) (wirePolicies, error) {
 			list, err := st.ListPolicies(ctx, r)
 			if err != nil {
 				return wirePolicies{}, err
@@ -189,11 +208,8 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			return answer, nil
 		}),
 		client.WireRestore: wire(s, func(ctx context.Context, r store.Request, q wireShard) (wireProgress, error) {
-			if q.Shard == nil {
-				q.Shard = new([32]byte)
-			}
-			defer clear(q.Shard[:])
-			p, err := s.cfg.Admin.Restore(ctx, r, client.RestoreRequest{Index: q.ID, Share: q.Shard[:]})
+			defer clear(q.Shard)
+			p, err := s.cfg.Admin.Restore(ctx, r, client.RestoreRequest{Index: q.ID, Share: q.Shard})
 			return wireProgress{Collected: p.Collected, Remaining: p.Remaining, Restored: p.Restored}, err
 		}),
 	}
@@ -208,10 +224,8 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			s.sendWire(w, request, &failed{}, err)
 			return
 		}
-		if r.URL.Query().Has("action") {
-			if action := r.URL.Query().Get("action"); action != "" {
-				path += "?" + action
-			}
+		if r.URL.RawQuery != "" {
+			path += "?" + r.URL.RawQuery
 		}
 		handler, ok := routes[path]
 		if !ok || r.Method != http.MethodPost {
@@ -240,7 +254,7 @@ func wire[Q, A any, P failing[A]](s *Server, operation func(context.Context, sto
 		request, err := s.open(w, r)
 		request.Spike = true
 		if err == nil {
-			err = parsed(w, r, s.cfg.BodyLimit, false, func(query Q) (err error) {
+			err = parsed(w, r, s.cfg.BodyLimit, wireNullable, func(query Q) (err error) {
 				answer, err = operation(r.Context(), request, query)
 				return err
 			})
@@ -295,14 +309,13 @@ func parseWirePolicy(q wirePolicyPut) (secret.Policy, error) {
 	return secret.Policy{Name: q.Name, SPIFFEID: spiffeID, Path: path, Permissions: permissions}, nil
 }
 
-// filter selects policies with exactly this pattern. If q has both patterns, only the SPIFFE
-// pattern counts.
+// filter selects the policies that have exactly the patterns in q. An empty pattern selects all.
 func filter(list []secret.Policy, q wireFilter) []wirePolicyItem {
 	items := []wirePolicyItem{}
 	for _, p := range list {
 		switch {
 		case q.SPIFFEID != "" && policy.ToWire(p.SPIFFEID) != q.SPIFFEID:
-		case q.SPIFFEID == "" && q.Path != "" && policy.ToWire(p.Path) != q.Path:
+		case q.Path != "" && policy.ToWire(p.Path) != q.Path:
 		default:
 			items = append(items, wirePolicyItem{Name: p.Name})
 		}

@@ -28,7 +28,8 @@ const patternHelp = `Patterns match whole names, never a part:
   exact:tenants/acme/db     this name
   prefix:tenants/acme       this name, and all below it (not tenants/acme2)
   glob:tenants/*/db         * stands for anything without a slash, ** for anything
-  regexp:tenants/[a-z]+/db  a Go regular expression; ^…$ may be written alone`
+  regexp:tenants/[a-z]+/db  a Go regular expression; ^…$ may be written alone
+Only a pattern that begins with spike/system grants rights on those reserved paths.`
 
 func policyCommand() *cli.Command {
 	return &cli.Command{Name: "policy", Usage: "say who may do what", Subcommands: []*cli.Command{

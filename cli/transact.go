@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +10,8 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/internal/strictjson"
+	"github.com/spike-ha/spike-ha/secret"
 )
 
 func transactCommand() *cli.Command {
@@ -88,17 +89,14 @@ func readTransaction(name string, stdin io.Reader) (request client.TransactReque
 	if err != nil {
 		return request, usage("%s: %w", what, err)
 	}
-	decoder := json.NewDecoder(bytes.NewReader([]byte(text)))
-	decoder.DisallowUnknownFields()
-	if err := decoder.Decode(&request); err != nil {
-		var syntax *json.SyntaxError
-		if errors.As(err, &syntax) {
-			return request, usage("%s is not valid JSON, near byte %d", what, syntax.Offset)
-		}
-		return request, usage("%s does not have the form of a transaction; see 'spikectl secret transact --help'", what)
+	var syntax *json.SyntaxError
+	if errors.As(json.Unmarshal([]byte(text), new(json.RawMessage)), &syntax) {
+		return request, usage("%s is not valid JSON, near byte %d", what, syntax.Offset)
 	}
-	if _, err := decoder.Token(); err != io.EOF {
-		return request, usage("something follows the JSON object in %s", what)
+	var refused *secret.Error
+	if errors.As(strictjson.Decode([]byte(text), &request), &refused) {
+		return request, usage("%s does not have the form of a transaction: %s; see 'spikectl secret transact --help'",
+			what, refused.Message)
 	}
 	if len(request.Operations) == 0 {
 		return request, usage("%s has no operations", what)

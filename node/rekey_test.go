@@ -92,7 +92,7 @@ func hammer(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func())
 				var got struct {
 					Values map[string]string `json:"values"`
 				}
-				if err := post(client.RouteSecretGet, client.PathRequest{Path: path}, &got); err != nil || got.Values["v"] != want {
+				if err := post(client.RouteSecretGet, client.GetRequest{Path: path}, &got); err != nil || got.Values["v"] != want {
 					t.Errorf("get through peer %d: %v %v, want %s", i+1, got.Values, err, want)
 					return
 				}

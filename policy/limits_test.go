@@ -12,14 +12,18 @@ import (
 func TestSizeOfPatterns(t *testing.T) {
 	t.Parallel()
 	const refused = -1
-	other := secret.Pattern{Kind: secret.Regexp, Text: "ab"}
+	every := secret.Pattern{Kind: secret.Regexp, Text: ".*"}
 	for text, steps := range map[string]int{
-		"abc": 3, ".": 1, "(a)": 3, "a*": 2, "ab|cd": 5, "[acegikm]": 1, "[acegikmo]": 2,
+		"abc": 3, ".": 1, ".+": 2, "(a)": 3, "a*": 2, "ab|cd": 5, "[acegikm]": 1, "[acegikmo]": 2,
 		"a{0,}": 1, "a{3,}": 3, "a{2,5}": 5, "(ab){3}": 12, "a{510}": 510, strings.Repeat("a", 500): 500,
 		"a{511}": refused, strings.Repeat("a", 501): refused, "(": refused, "": refused, "a\x00": refused,
 	} {
 		p := secret.Pattern{Kind: secret.Regexp, Text: text}
-		for _, pair := range [][2]secret.Pattern{{p, other}, {other, p}} {
+		pairs := [][2]secret.Pattern{{every, p}}
+		if text == ".+" || steps == refused { // the others match no SPIFFE id
+			pairs = append(pairs, [2]secret.Pattern{p, every})
+		}
+		for _, pair := range pairs {
 			size, err := policy.Check(secret.Policy{Name: "p", SPIFFEID: pair[0], Path: pair[1], Permissions: secret.Read})
 			if (err != nil) != (steps == refused) || err == nil && size != steps+2 {
 				t.Errorf("%.20q: %d, %v", text, size, err)
@@ -27,7 +31,7 @@ func TestSizeOfPatterns(t *testing.T) {
 		}
 	}
 	check := func(p secret.Pattern) (int, error) {
-		return policy.Check(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "("}, Path: p, Permissions: secret.Read})
+		return policy.Check(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://a/b"}, Path: p, Permissions: secret.Read})
 	}
 	if size, err := check(secret.Pattern{Kind: secret.Glob, Text: "(*"}); size != 6 || err != nil {
 		t.Error("a glob:", size, err)

@@ -22,8 +22,8 @@ type Compiled struct {
 	spiffe, path matcher
 }
 
-// Check returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, and
-// one that is larger than MaxSteps. The peer that a writer asks calls it. All others take the policy
+// Check returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
+// that is larger than MaxSteps, and one that cannot match as meant. The peer that a writer asks calls it. All others take the policy
 // as it was accepted, because two releases of Go may count differently.
 func Check(p secret.Policy) (size int, err error) {
 	spiffe, err := stepsOf("SPIFFE id pattern", p.SPIFFEID)
@@ -37,8 +37,11 @@ func Check(p secret.Policy) (size int, err error) {
 	if spiffe+path > MaxSteps {
 		return 0, secret.Invalid("patterns", "they are too large: a character or a wildcard is one step, a repetition {n} counts n times, and both patterns together have at most 512")
 	}
-	_, err = Compile(p)
-	return spiffe + path, err
+	compiled, err := Compile(p)
+	if err != nil {
+		return 0, err
+	}
+	return spiffe + path, compiled.checkMeaning()
 }
 
 // Compile checks the name, the patterns and the permissions of p, and compiles the patterns.
@@ -59,6 +62,15 @@ func Compile(p secret.Policy) (*Compiled, error) {
 	}
 	return &Compiled{p, spiffe, path}, nil
 }
+
+// covers reports whether the policy applies to path. Reserved paths stand for privileges, so no wildcard
+// reaches them by accident: the pattern must begin with their name.
+func (c *Compiled) covers(path secret.Path) bool {
+	return (!path.Reserved() || c.namesReserved()) && c.path.match(string(path))
+}
+
+// namesReserved reports whether the path pattern begins with the name of the reserved paths.
+func (c *Compiled) namesReserved() bool { return secret.Path(c.path.literal).Reserved() }
 
 // Set is an immutable collection of policies. It selects the rules of a caller once and keeps
 // them. So a decision costs the same with ten policies as with thousands.
@@ -144,7 +156,7 @@ func (s *Set) Decide(caller secret.Caller, wanted secret.Permission, path secret
 			break
 		}
 		for _, p := range r.byLiteral[string(path[:n])] {
-			if p.Permissions.Grants(wanted) && p.path.match(string(path)) {
+			if p.Permissions.Grants(wanted) && p.covers(path) {
 				return Decision{true, "policy " + p.Name}
 			}
 		}

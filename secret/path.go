@@ -23,6 +23,9 @@ const (
 	SystemCipher   Path = "spike/system/cipher/exec"
 )
 
+// SystemPaths lists all system paths.
+var SystemPaths = []Path{SystemPolicies, SystemSecrets, SystemCipher}
+
 // Path is a canonical secret path: 1 to MaxPathBytes bytes of printable characters in UTF-8. Single
 // slashes separate its segments. No segment is empty, "." or "..". A path is never normalised: "é"
 // of one code point and "é" of two are different paths.

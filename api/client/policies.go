@@ -21,7 +21,7 @@ type Policy struct {
 	Name        string         `json:"name" yaml:"name"`
 	SPIFFEID    secret.Pattern `json:"spiffeId" yaml:"spiffeId"`
 	Path        secret.Pattern `json:"path" yaml:"path"`
-	Permissions []string       `json:"permissions" yaml:"permissions"`
+	Permissions []string       `json:"permissions,omitempty" yaml:"permissions"`
 	Created     *time.Time     `json:"createdTime,omitempty" yaml:"-"`
 	Updated     *time.Time     `json:"updatedTime,omitempty" yaml:"-"`
 }

@@ -72,7 +72,7 @@ func (c *Client) Unseal(ctx context.Context, peer string) error {
 // in turn. Recipients are public keys of age, native or hybrid. If one recipient would get
 // enough shares for the root key, OneHolder must permit it.
 type RecoverRequest struct {
-	Recipients []string `json:"recipients"`
+	Recipients []string `json:"recipients,omitempty"`
 	OneHolder  bool     `json:"oneHolder,omitempty"`
 }
 
@@ -83,7 +83,7 @@ type RecoverAnswer struct {
 
 // RecoveryFile is the file of one share.
 type RecoveryFile struct {
-	Share   int    `json:"share"` // number of the share, from 1
+	Share   int    `json:"share,omitempty"` // number of the share, from 1
 	Name    string `json:"name"`
 	For     string `json:"for"`
 	Content string `json:"content"`

@@ -23,8 +23,13 @@ const (
 	RouteSecretTransact = "/v1/secrets/transact"
 )
 
-// PathRequest names a secret, and a version where the route takes one.
+// PathRequest names a whole secret, or a quota.
 type PathRequest struct {
+	Path string `json:"path"`
+}
+
+// GetRequest names one version of a secret. Version 0 means the newest.
+type GetRequest struct {
 	Path    string         `json:"path"`
 	Version secret.Version `json:"version,omitempty"`
 }
@@ -32,7 +37,7 @@ type PathRequest struct {
 // VersionsRequest names versions of a secret.
 type VersionsRequest struct {
 	Path     string           `json:"path"`
-	Versions []secret.Version `json:"versions"`
+	Versions []secret.Version `json:"versions,omitzero"` // nil: the newest; an empty list is refused
 }
 
 // ChangeAnswer is the result of a change.
@@ -90,7 +95,7 @@ func (c *Client) Get(ctx context.Context, path string, version secret.Version) (
 
 // GetValues returns a version of a secret; 0 means the current one.
 func (c *Client) GetValues(ctx context.Context, path string, version secret.Version) (secret.Values, SecretAnswer, error) {
-	answer, err := read[SecretAnswer](ctx, c, RouteSecretGet, PathRequest{path, version})
+	answer, err := read[SecretAnswer](ctx, c, RouteSecretGet, GetRequest{path, version})
 	if err != nil {
 		return nil, answer, err
 	}
@@ -157,7 +162,7 @@ type MetadataRequest struct {
 	Path               string  `json:"path"`
 	MaxVersions        *uint32 `json:"maxVersions,omitempty"` // 0: as the cluster's settings are now
 	CASRequired        *bool   `json:"casRequired,omitempty"`
-	DeleteAfterSeconds *uint64 `json:"deleteAfterSeconds,omitempty"` // for versions written from now on
+	DeleteAfterSeconds *uint64 `json:"deleteAfterSeconds,omitempty"` // for versions written or undeleted from now on
 	// Custom holds new values by key. nil removes a key. The other keys stay.
 	Custom map[string]*string `json:"custom,omitempty"`
 }
@@ -171,10 +176,10 @@ func (c *Client) PutMetadata(ctx context.Context, q MetadataRequest) (ChangeAnsw
 type Operation struct {
 	Op     string        `json:"op"`
 	Path   string        `json:"path"`
-	Values secret.Values `json:"values,omitempty"` // for a put
+	Values secret.Values `json:"values,omitzero"`  // for a put
 	Binary []string      `json:"binary,omitempty"` // as in PutRequest
 	// Versions are the versions to delete or destroy. A delete without any deletes the current one.
-	Versions []secret.Version `json:"versions,omitempty"`
+	Versions []secret.Version `json:"versions,omitzero"`
 	// ExpectedVersion, if set, is the required newest version, deleted or not (0: there is none yet).
 	ExpectedVersion *secret.Version `json:"expectedVersion,omitempty"`
 }

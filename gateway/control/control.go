@@ -12,6 +12,7 @@ import (
 	"crypto/tls"
 	"encoding/json"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -25,6 +26,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/access"
 	"github.com/spike-ha/spike-ha/identity"
 	"github.com/spike-ha/spike-ha/internal/gate"
+	"github.com/spike-ha/spike-ha/internal/strictjson"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -112,6 +114,9 @@ func (s *Server) door(op string, may func(secret.Caller) bool, act action) http.
 			s.Log.Error("the audit log takes no records; requests are refused", "error", failed)
 			err = secret.Errorf(secret.CodeUnavailable, "the gateway cannot write its audit log; see its log")
 		}
+		if err == nil && r.URL.RawQuery != "" {
+			err = secret.Invalid("query", "this route takes none")
+		}
 		var answer any
 		if err == nil {
 			r.Body = http.MaxBytesReader(w, r.Body, maxBody)
@@ -159,10 +164,13 @@ func (s *Server) status(r *http.Request, _ secret.Caller) (any, error) { return 
 func change[T interface{ String() string }](s *Server, do func(context.Context, T) error) action {
 	return func(r *http.Request, caller secret.Caller) (any, error) {
 		var request T
-		decoder := json.NewDecoder(r.Body)
-		decoder.DisallowUnknownFields()
-		if decoder.Decode(&request) != nil { // its text could repeat a secret
-			return nil, secret.Invalid("request", "it is not the JSON that this route takes")
+		body, err := io.ReadAll(r.Body)
+		defer clear(body)
+		if err != nil {
+			return nil, secret.Invalid("request body", "it is too long, or was cut off")
+		}
+		if err := strictjson.Decode(body, &request); err != nil {
+			return nil, err
 		}
 		if err := s.Recorder.Record(audit.Record{Caller: caller.ID, Op: "store.change", Detail: request.String()}, true, true); err != nil {
 			return nil, err

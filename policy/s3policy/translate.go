@@ -186,7 +186,7 @@ func toPattern(text string) secret.Pattern {
 	switch {
 	case !hasWildcard(text):
 		return secret.Pattern{Kind: secret.Exact, Text: text}
-	case !strings.Contains(text, "?"):
+	case !strings.ContainsAny(text, "?[]{}"): // policy.Check refuses these in a glob
 		return secret.Pattern{Kind: secret.Glob, Text: strings.ReplaceAll(text, "*", "**")}
 	}
 	wildcards := strings.NewReplacer(`\\`, `\\`, `\*`, ".*", `\?`, ".")

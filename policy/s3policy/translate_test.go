@@ -47,12 +47,15 @@ func TestTranslateNamesWhatHasNoMeaning(t *testing.T) {
 
 func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 	random, allowed := rand.New(rand.NewPCG(3, 4)), 0
-	for range 200 {
+	for range 400 {
 		id := "spiffe://td/" + word(random, "a.**?")
 		action := []string{"s3:*", "s3:Get*"}[random.IntN(2)]
 		p := parse(t, rule("Allow", id, action, "b/"+word(random, "ä./**?")),
 			rule("Allow", id, "s3:List*", "b", when("StringLike", "s3:prefix", word(random, "ä/?")+"*")))
 		translation, err := p.Translate("n")
+		if err != nil && strings.Contains(err.Error(), "it matches no") { // such as "b//" or "spiffe://td/.."
+			continue
+		}
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -41,6 +41,7 @@ var defects = []defect{
 	{"no-write-ids", "kill-leader", order, 5 * time.Second},
 	{"lost-write", "none", order, 0},
 	{"keys-stay", "seal", regexp.MustCompile("while the cluster was sealed"), 0},
+	{"own-clock", "clock-jump", regexp.MustCompile("deleted before its deadline"), 0},
 	{"refused-later", "freeze-asked", regexp.MustCompile("made later"), 0},
 	{"no-fsync", "power-loss-all", regexp.MustCompile("sets: "), 0},
 	{"names-believed", "archive-forged", regexp.MustCompile("a drill on"), 0},

@@ -35,7 +35,7 @@ var rows = []row{
 	{number: 13, what: "an upgrade peer by peer, each version leading the other", nemeses: []string{"upgrade"}, tests: []string{"./tests/upgrade TestUpgrade"}},
 	{number: 14, what: "leadership is handed around without a pause, and the one that it goes to dies", nemeses: []string{"transfer-storm", "transfer-kill", "transfer-storm+kill-one"}},
 	{number: 15, what: "snapshots all the time, a follower and an old leader that can go on with one alone", nemeses: []string{"snapshot-follower", "snapshot-leader", "links-narrow"}},
-	{number: 16, what: "jumps of the wall clock", without: "the clock of the whole machine would jump, and Go asks the kernel for the time in a way that no preloaded library changes; nothing that safety rests on reads the wall clock (monotonic time and replicated ticks)"},
+	{number: 16, what: "jumps of the leader's wall clock, ahead and back", nemeses: []string{"clock-jump"}},
 	{number: 17, what: "Keepers lost or silent, but for enough; and all of them: running peers serve on, a restarted one stays sealed", nemeses: []string{"keepers-restart", "keepers-too-few", "keepers-silent", "keepers-lost"}},
 	{number: 18, what: "all Keepers and all peers restart: sealed and reachable, and opened with recovery shares", nemeses: []string{"shares-lost"}},
 	{number: 19, what: "a Keeper with a wrong share, and one with an old share", nemeses: []string{"shares-wrong"}, tests: []string{"./tests/e2e TestWrongShare", "./tests/e2e TestRollingKeeperRestart"}},

@@ -114,7 +114,7 @@ func All() []Nemesis {
 // effect, and the combined effect is not known.
 func Find(name string, drawn bool) (Nemesis, error) {
 	first, second, both := strings.Cut(name, "+")
-	for _, n := range slices.Concat(All(), clocks(), floods(), upgrades(), restores(), formerMembers()) {
+	for _, n := range slices.Concat(All(), clocks(), clockJumps(), floods(), upgrades(), restores(), formerMembers()) {
 		if n.Name != first {
 			continue
 		}
