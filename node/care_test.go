@@ -242,8 +242,17 @@ func TestSingleFileArchive(t *testing.T) {
 	if v := get(t, c.Client(nodetest.Role("superuser")), "a/29"); v != strings.Repeat("v", 1000) {
 		t.Error(v)
 	}
-	c.Client(nodetest.Role("superuser")).Seal(ctx, "")
-	if _, _, err := c.Client(nodetest.Role("superuser")).ExportSnapshot(short(t)); secret.CodeOf(err) != secret.CodeSealed {
+	if err := c.Client(nodetest.Role("superuser")).Seal(ctx, ""); err != nil {
+		t.Fatal(err)
+	}
+	// This client makes one attempt, and waits for its response.
+	once, err := client.New(client.Config{Addresses: c.Addresses(), Patience: time.Nanosecond,
+		TLS: c.Source(nodetest.Role("superuser")).Client(nodetest.Anyone)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer once.Close()
+	if _, _, err := once.ExportSnapshot(ctx); secret.CodeOf(err) != secret.CodeSealed {
 		t.Errorf("a sealed peer gave an archive out: %v", err)
 	}
 }
@@ -457,33 +466,35 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 	proxy := server.Proxy(t, 1)
 	server.Bucket(t, "care")
 	clock := &clock{}
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.Now = proxy.URL("care"), clock.now }})
+	// One peer and no scheduled drills: a new leader would prune again, and a schedule would add drills.
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
+		cfg.Archive, cfg.Now = proxy.URL("care"), clock.now
+	}})
 	super := c.Client(nodetest.Role("superuser"))
-	if _, err := super.PutSettings(ctx, client.SettingsRequest{KeepMinimum: ptr(uint32(1))}); err != nil {
+	settings := client.SettingsRequest{KeepMinimum: ptr(uint32(1)), ArchiveDrillSeconds: ptr(uint64(0))}
+	if _, err := super.PutSettings(ctx, settings); err != nil {
 		t.Fatal(err)
 	}
 	saved(t, super, 3)
 
 	proxy.Do(s3server.Rule{Fault: s3server.Hang, Method: "GET", Name: "/snapshot/"})
-	first := c.Client(nodetest.Role("superuser"), 0)
-	hanging := func() error { // a drill that begins here and does not finish
-		brief, cancel := context.WithTimeout(ctx, 2*time.Second)
-		defer cancel()
-		d, err := first.DrillArchive(brief)
-		if err == nil && d.Done {
-			t.Fatalf("%+v", d)
-		}
-		return err
-	}
-	if err := hanging(); reason(err) == "under_way" {
-		t.Fatal(err)
-	}
+	waiting, leave := context.WithCancel(ctx)
+	defer leave()
+	left := make(chan client.DrillAnswer, 1)
+	go func() {
+		d, _ := super.DrillArchive(waiting)
+		left <- d
+	}()
 	nodetest.Eventually(t, "the drill hangs", func() error {
 		if hit, _ := proxy.Hits(); hit == 0 {
 			return errors.New("it has not begun")
 		}
 		return nil
 	})
+	leave()
+	if d := <-left; d.Done {
+		t.Fatalf("%+v", d)
+	}
 	if err := super.Seal(ctx, ""); err != nil {
 		t.Fatal(err)
 	}
@@ -492,21 +503,20 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 	}
 	c.Ready()
 	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "GET", Name: "/snapshot/"}) // for new requests only
-	began := time.Now()
 	var refused client.DrillAnswer
 	nodetest.Eventually(t, "the drill from before the seal has ended", func() (err error) {
-		refused, err = first.DrillArchive(ctx)
+		refused, err = super.DrillArchive(ctx)
 		return err
 	})
-	if took := time.Since(began); took > 25*time.Second {
-		t.Errorf("it went on for %s, until the store's silence ended it", took)
+	if hit, _ := proxy.Hits(); hit != 1 {
+		t.Errorf("%d requests: the drill from before the seal went on until its request was retried", hit)
 	}
 	if refused.OK || !strings.Contains(refused.Reason, "does not allow it") {
 		t.Fatalf("%+v", refused)
 	}
 	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
 	nodetest.Eventually(t, "another drill is made", func() error {
-		d, err := first.DrillArchive(ctx)
+		d, err := super.DrillArchive(ctx)
 		if err == nil && !d.OK {
 			t.Fatalf("%+v", d)
 		}
@@ -515,9 +525,9 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 	if care := careFor(t, super); len(care.Drills) != 2 || !care.Drills[0].OK || care.Drills[1].ID != refused.ID {
 		t.Fatalf("what was given up is on record: %+v", care.Drills)
 	}
-	clock.advance(2 * time.Minute)
 	var pruned *client.Pruned
 	nodetest.Eventually(t, "the refusal is shown", func() error {
+		clock.advance(10 * time.Second) // the leader waits a minute from when it notices the unseal
 		if pruned = careFor(t, super).Pruned; pruned == nil || !pruned.Forbidden || pruned.Deleted != 0 {
 			return fmt.Errorf("%+v", pruned)
 		}

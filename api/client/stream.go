@@ -50,6 +50,7 @@ func (c *Client) stream(ctx context.Context, route string, body io.Reader) (io.R
 func (c *Client) streamOf(ctx context.Context, route string, body io.Reader) (io.ReadCloser, int64, error) {
 	patient, cancel := context.WithTimeout(ctx, c.cfg.Patience) // only for finding a peer that accepts it
 	defer cancel()
+	var last error // last error of an attempt that ctx did not end; it says more than a timeout
 	for try := 0; ; try++ {
 		at := (int(c.prefer.Load()) + try) % len(c.peers)
 		s := &stream{body: body, peer: c.peers[at]}
@@ -63,8 +64,11 @@ func (c *Client) streamOf(ctx context.Context, route string, body io.Reader) (io
 		default:
 			return nil, 0, err
 		}
+		if last == nil || ctx.Err() == nil {
+			last = err
+		}
 		if s.touched.Load() || ctx.Err() != nil || !pause(patient, try, len(c.peers)) {
-			return nil, 0, unavailable(err)
+			return nil, 0, unavailable(last)
 		}
 	}
 }
