@@ -63,7 +63,7 @@ func TestWire(t *testing.T) {
 // All routes without keys, and the return of the keys by recovery shares.
 func TestWireSealed(t *testing.T) {
 	t.Parallel()
-	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Heartbeat = calm }})
+	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Heartbeat, cfg.WireRecovery = calm, true }})
 	c.Leader()
 	p := newPlayer(t, c, []int{0, 1, 2}, false)
 	p.play("testdata/uninitialised.txt", *update)
@@ -158,9 +158,9 @@ func health(p *player, status int) {
 }
 
 // If the setting forbids it, a cluster returns no shares on the SPIKE protocol.
-func TestWireRecoveryOff(t *testing.T) {
+func TestWireRecoveryIsOffByDefault(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.WireRecovery = false }})
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	p := newPlayer(t, c, []int{0}, false)
 	if answer, _ := p.send("recover POST /v1/operator/recover {}"); answer != `401 {"shards":null,"err":"access_unauthorized"}` {
 		t.Error(answer)

@@ -37,7 +37,7 @@ func operatorCommand() *cli.Command {
 			},
 			Action: keygen},
 		{Name: "recover", Usage: "write recovery shares, each encrypted to a person, one file each (role recover)",
-			Description: "With fewer recipients than shares, they get several each, in turn. Files say readably of which cluster and\nshare set they are; a rekey makes them useless, so write new ones after it.",
+			Description: "With fewer recipients than shares, they get several each, in turn. Files say readably of which cluster and\nshare set they are; after a rekey they no longer open the cluster, so write new ones.",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"}, Usage: "`DIRECTORY` for the files (default: ~/.spike/recover)"},
 				&cli.StringSliceFlag{Name: "recipient", Aliases: []string{"r"}, Usage: "public `KEY` of an operator, age1…; may be repeated"},
@@ -114,6 +114,10 @@ func recoverShares(c *cli.Context, dial dialer) error {
 		files, err = recoverPlain(ctx, cl, dir)
 	} else {
 		files, set, err = recoverEncrypted(ctx, c, cl, dir, recipients)
+	}
+	if c.Bool("plaintext") && secret.CodeOf(err) == secret.CodeDenied { // SPIKE's protocol does not say why
+		return hinted{err, "plaintext shares need the role recover, and a setting that is off by default: " +
+			"'spikectl cluster settings set wire_recovery=on' (role superuser). --recipient needs no setting"}
 	}
 	if err != nil {
 		return needsRole(err, "recover")

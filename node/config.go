@@ -142,7 +142,7 @@ func Default() Config {
 	return Config{
 		ID: "nexus-1", DataDir: "spike-data", AuditFileBytes: 64 << 20,
 		Listen: ":8553", PeerListen: ":8555",
-		KeeperInterval: 5 * time.Minute, MaxVersions: 10, WireRecovery: true, StateLimit: 1 << 30, RetryWindow: 1 << 18,
+		KeeperInterval: 5 * time.Minute, MaxVersions: 10, StateLimit: 1 << 30, RetryWindow: 1 << 18,
 		TrustRoot: "spike.ist", SVIDTimeout: 30 * time.Second, LogLevel: "info", DrainGrace: 5 * time.Second, MinVoters: 3,
 		ArchiveSnapshotEvery: time.Hour, Heartbeat: 500 * time.Millisecond, SnapshotBytes: 16 << 20,
 	}

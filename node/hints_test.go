@@ -74,6 +74,7 @@ func TestHintsAboutABucket(t *testing.T) {
 	shown("each decrypted", "snapshot", "drill")
 	clock.advance(2 * time.Minute)
 	dir := t.TempDir()
+	spikectl(t, c, "cluster", "settings", "set", "wire_recovery=on")
 	spikectl(t, c, "operator", "recover", "--socket", c.Socket(nodetest.Role("recover")), "--plaintext", "--out", dir)
 	more := fmt.Sprintf(" --yes --share %s/spike.recovery.1.txt --share %[1]s/spike.recovery.2.txt", dir)
 	follow(t, c, shown("delete nothing", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)

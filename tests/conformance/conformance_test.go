@@ -138,7 +138,7 @@ const (
 // SDK knows.
 func TestSDK(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.MaxVersions = 3
+		cfg.MaxVersions, cfg.WireRecovery = 3, true
 		// Each call is made only once, so a busy machine must not cause an election.
 		cfg.Heartbeat = 3 * time.Second
 	}})

@@ -35,6 +35,9 @@ func TestSealedPeersForgetTheirKeys(t *testing.T) {
 	var answer struct {
 		Shards map[int][32]byte `json:"shards"`
 	}
+	on := true
+	_, err := cl.PutSettings(ctx, client.SettingsRequest{WireRecovery: &on})
+	must(err)
 	const asked = 0
 	must(c.client("spike/pilot/role/recover", asked).Wire(ctx, client.WireRecover, "", struct{}{}, &answer))
 	status, err := cl.Status(ctx)

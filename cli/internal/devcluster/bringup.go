@@ -7,9 +7,12 @@ import (
 	"os"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/cli/internal/share"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
+	"github.com/spike-ha/spike-ha/seal/recoveryfile"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -176,13 +179,17 @@ func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) er
 		return err
 	}
 	defer done()
-	var answer share.Export
-	if err := cl.Wire(ctx, client.WireRecover, "", struct{}{}, &answer); err != nil {
+	// The shares travel encrypted, so the cluster needs no setting that production lacks.
+	key, err := age.GenerateX25519Identity()
+	if err != nil {
 		return err
 	}
-	for id, shard := range answer.Shards {
-		_, err := share.Write(s.home.path("recovery"), id, shard, true)
-		if err != nil {
+	files, err := cl.Recover(ctx, client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	if err != nil {
+		return err
+	}
+	for _, f := range files {
+		if err := s.keepShare(f, key); err != nil {
 			return err
 		}
 	}
@@ -192,6 +199,20 @@ func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) er
 		}
 	}
 	return nil
+}
+
+// keepShare decrypts a recovery file, and writes its share into the directory.
+func (s *Supervisor) keepShare(f client.RecoveryFile, key age.Identity) error {
+	file, err := recoveryfile.Parse([]byte(f.Content))
+	if err != nil {
+		return err
+	}
+	shard, err := file.Open(key)
+	if err != nil {
+		return err
+	}
+	_, err = share.Write(s.home.path("recovery"), file.Index, (*[32]byte)(shard), true)
+	return err
 }
 
 func (s *Supervisor) readShares() (list []share.Share, err error) {
