@@ -11,6 +11,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"io"
 
@@ -61,6 +62,10 @@ type Backup interface {
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
 	Restore(ctx context.Context, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (client.RestorePlan, error)
+	// RestoreSecrets is Restore for the secrets that q.Only selects. It writes each with put.
+	RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest,
+		put func(ctx context.Context, path string, values secret.Values, expect secret.Version) error,
+		progress func(client.RestoreLine)) (client.RestorePlan, error)
 }
 
 // Members changes the membership of the cluster. CodeConflict means that the cluster refuses the
@@ -131,13 +136,18 @@ const maxPlanCode = 80
 // RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
 // it carries that plan out.
 func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
+	restore, object := a.cfg.Backup.Restore, ""
+	if q.Only != nil {
+		restore, object = a.secretsRestorer(r), cmp.Or(q.Only.Path, q.Only.Prefix)
+	}
 	if q.Confirm == "" {
-		if err := a.cfg.Door.Ask(r, store.Act{Op: "snapshot.plan", Roles: superusers}); err != nil {
+		// The plan has names of secrets and policies, so its roles must be ones that may list both.
+		if err := a.cfg.Door.Ask(r, store.Act{Op: "snapshot.plan", Roles: superusers, Object: object}); err != nil {
 			return plan, err
 		}
-		return a.cfg.Backup.Restore(ctx, q, progress)
+		return restore(ctx, q, progress)
 	}
-	act := store.Act{Op: "snapshot.restore", Roles: superusers, Detail: "plan " + q.Confirm}
+	act := store.Act{Op: "snapshot.restore", Roles: superusers, Object: object, Detail: "plan " + q.Confirm}
 	if len(q.Confirm) > maxPlanCode {
 		act.Detail = "plan that cannot be"
 	}
@@ -145,11 +155,28 @@ func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q client.Re
 		if len(q.Confirm) > maxPlanCode {
 			return secret.Invalid("confirm", "this is no code of a plan")
 		}
-		plan, err = a.cfg.Backup.Restore(ctx, q, progress)
+		plan, err = restore(ctx, q, progress)
 		if err == nil {
 			act.Detail += restoredAt(plan)
 		}
 		return err
 	})
 	return plan, err
+}
+
+type restorer = func(context.Context, client.RestoreArchiveRequest,
+	func(client.RestoreLine)) (client.RestorePlan, error)
+
+// secretsRestorer returns a restore of selected secrets. Each secret is an ordinary write of the caller
+// of r, with its own write id and its own records in the audit log.
+func (a *Admin) secretsRestorer(r store.Request) restorer {
+	r.Write, r.Seen = store.WriteID{}, nil
+	put := func(ctx context.Context, path string, values secret.Values, expect secret.Version) error {
+		_, err := a.cfg.Door.PutSecret(ctx, r, path, values, &expect)
+		return err
+	}
+	return func(ctx context.Context, q client.RestoreArchiveRequest,
+		tell func(client.RestoreLine)) (client.RestorePlan, error) {
+		return a.cfg.Backup.RestoreSecrets(ctx, q, put, tell)
+	}
 }

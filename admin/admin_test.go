@@ -210,6 +210,12 @@ func (b backup) Export(_ context.Context, begin func(int64) (io.Writer, error)) 
 	return err
 }
 
+func (b backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest,
+	_ func(context.Context, string, secret.Values, secret.Version) error,
+	progress func(client.RestoreLine)) (client.RestorePlan, error) {
+	return b.Restore(ctx, q, progress)
+}
+
 func (b backup) Restore(_ context.Context, q client.RestoreArchiveRequest, _ func(client.RestoreLine)) (client.RestorePlan, error) {
 	b.w.ask("restore %q", q.Confirm)
 	return client.RestorePlan{RestoredAt: 9}, nil

@@ -63,7 +63,9 @@ func TestWire(t *testing.T) {
 // All routes without keys, and the return of the keys by recovery shares.
 func TestWireSealed(t *testing.T) {
 	t.Parallel()
-	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Heartbeat, cfg.WireRecovery = calm, true }})
+	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+		cfg.Heartbeat, cfg.WireRecovery = calm, true
+	}})
 	c.Leader()
 	p := newPlayer(t, c, []int{0, 1, 2}, false)
 	p.play("testdata/uninitialised.txt", *update)

@@ -50,7 +50,12 @@ func StoreName(store string) string {
 // package s3), or several of them, joined by commas. Of these, a majority must work. Open stores large
 // objects temporarily in the directory spool.
 func Open(ctx context.Context, where, spool string) (*snapshot.Archive, error) {
-	list, err := openStores(ctx, where)
+	return openGuarded(ctx, where, spool, func() error { return nil })
+}
+
+// openGuarded is Open for an archive that is written only while mayWrite returns nil.
+func openGuarded(ctx context.Context, where, spool string, mayWrite func() error) (*snapshot.Archive, error) {
+	list, err := openStores(ctx, where, mayWrite)
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +65,7 @@ func Open(ctx context.Context, where, spool string) (*snapshot.Archive, error) {
 	return snapshot.New(list[0].Bucket, list[0].Prefix, spool), nil
 }
 
-func openStores(ctx context.Context, where string) (list []spread.Store, err error) {
+func openStores(ctx context.Context, where string, mayWrite func() error) (list []spread.Store, err error) {
 	for _, one := range Stores(where) {
 		dir, u, prefix, err := address(one)
 		if err != nil {
@@ -75,6 +80,7 @@ func openStores(ctx context.Context, where string) (list []spread.Store, err err
 		if err != nil {
 			return nil, err
 		}
+		s.Bucket = snapshot.Guard(s.Bucket, mayWrite)
 		list = append(list, s)
 	}
 	return list, nil

@@ -15,6 +15,7 @@
 //   - Data from the store is authenticated before it is used.
 //   - No plaintext goes to the store.
 //   - No write of a client waits for the archive.
+//   - A peer of a rehearsal changes nothing in the store.
 package backup
 
 import (
@@ -64,6 +65,8 @@ type Config struct {
 	Quorum   int    // number of stores that must have what is archived; 0 means a majority
 	Spool    string // directory for encrypted temporary files
 	AuditDir string
+	// Rehearsal forbids writes to the archive even if the incarnation is not that of a rehearsal.
+	Rehearsal bool
 	// SnapshotEvery is the time between two snapshots. A setting of the cluster overrides it.
 	SnapshotEvery time.Duration
 	// LogBytes is the size at which the log is compacted.
@@ -103,6 +106,8 @@ type Backup struct {
 	restores sync.Mutex // held while this peer plans or carries out a restore into the cluster
 	others   others     // other clusters in the archive
 	several  several    // the stores of the archive, if it has more than one
+
+	superseded atomic.Pointer[supersession] // nil unless the last check found a higher incarnation
 }
 
 // New returns a Backup. All work ends with life.
@@ -116,8 +121,8 @@ func (b *Backup) Serve() { peers.Serve(b.cfg.Link, callSave, b.saveHere) }
 // Run runs the loops for the archive until the peer stops.
 func (b *Backup) Run() {
 	loops := []func(){b.runTidy}
-	if b.cfg.Archive != "" {
-		loops = append(loops, b.runShip, b.runKnown, b.runShipAudit, b.runCare)
+	if b.cfg.Archive != "" && b.awaitIdentity() && !b.isRehearsal() {
+		loops = append(loops, b.runShip, b.runKnown, b.runShipAudit, b.runCare, b.runSuperseded)
 	}
 	for _, loop := range loops {
 		b.work.Go(loop)
@@ -152,13 +157,13 @@ func (b *Backup) state(ctx context.Context) (seal.State, error) {
 	return replica.SealState(view), nil
 }
 
-// open opens the configured archive.
+// open opens the configured archive. In a rehearsal, its stores refuse every change.
 func (b *Backup) open() (*snapshot.Archive, error) {
 	if err := os.MkdirAll(b.cfg.Spool, 0o700); err != nil {
 		return nil, err
 	}
 	if len(Stores(b.cfg.Archive)) == 1 {
-		return Open(b.life, b.cfg.Archive, b.cfg.Spool)
+		return openGuarded(b.life, b.cfg.Archive, b.cfg.Spool, b.mayWrite)
 	}
 	bucket, err := b.openSeveral()
 	if err != nil {

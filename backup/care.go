@@ -215,6 +215,9 @@ func (b *Backup) pruneTo(ctx context.Context, view *fsm.View, result *client.Pru
 	if result.Kept = len(stay); len(drop) == 0 {
 		return nil
 	}
+	if err := b.checkSoleWriter(ctx, archive); err != nil {
+		return err
+	}
 	return b.door.OfOwnAccord(ownAccord, "snapshot.prune", "setting archive retention", fmt.Sprintf("objects %d", len(drop)), func() error {
 		done, err := archive.Prune(ctx, drop)
 		result.Deleted, result.Retained = done.Deleted, len(done.Retained)
@@ -239,7 +242,7 @@ func (b *Backup) Care(ctx context.Context) (answer client.SnapshotsAnswer, err e
 	for _, d := range slices.Backward(view.Drills()) {
 		answer.Drills = append(answer.Drills, drillOf(d))
 	}
-	if b.cfg.Archive == "" {
+	if b.cfg.Archive == "" || b.isRehearsal() {
 		return answer, nil
 	}
 	if at := nextDrill(view, b.now()); !at.IsZero() {

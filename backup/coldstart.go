@@ -13,6 +13,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/custody"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/snapshot"
@@ -72,20 +73,26 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.Attempt) (cluster.S
 	case err != nil:
 		return none, cannot("the archive %s cannot be read: %w", b.Name(), err)
 	}
-	if err := c.fit(ctx, archive); err != nil {
-		return none, err
-	}
-	if err := c.claimedByOthers(ctx, archive, list, begun); err != nil {
-		b.seal.Lock() // an earlier attempt may have left keys
-		return none, err
+	// A rehearsal claims nothing, so it competes with no other peers.
+	rehearses := b.cfg.Rehearsal || begun != nil && rehearsal.Is(begun.Incarnation)
+	if !rehearses {
+		if err := c.fit(ctx, archive); err != nil {
+			return none, err
+		}
+		if err := c.claimedByOthers(ctx, archive, list, begun); err != nil {
+			b.seal.Lock() // an earlier attempt may have left keys
+			return none, err
+		}
 	}
 	o, err := c.unseal(ctx, &r)
 	if err != nil {
 		return none, cannot("%w", err)
 	}
-	if err := c.mayBegin(ctx, archive, o.list, begun); err != nil {
-		b.seal.Lock()
-		return none, err
+	if !rehearses {
+		if err := c.mayBegin(ctx, archive, o.list, begun); err != nil {
+			b.seal.Lock()
+			return none, err
+		}
 	}
 	if c.isNews(fmt.Sprintf("reading %x", o.state.Cluster.ID)) {
 		b.log.Warn("all peers are empty: the newest state of the archive is read and verified", "archive", b.Name(), "cluster", hex.EncodeToString(o.state.Cluster.ID[:]))
@@ -97,9 +104,15 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.Attempt) (cluster.S
 		if !errors.Is(err, snapshot.ErrUnavailable) {
 			b.seal.Lock()
 		}
+		if errors.As(err, new(*snapshot.ForkError)) {
+			return none, cannot("%w; %s, with --incarnation of the cluster that the applications used", err, byHand)
+		}
 		return none, cannot("the archive %s does not restore: %w; %s, with --at or --incarnation of an earlier state", b.Name(), err, byHand)
 	}
 	begins, err := a.begin()
+	if rehearses {
+		begins.Incarnation = rehearsal.Of(begins.Incarnation)
+	}
 	if err == nil && begun != nil {
 		begins.Incarnation = begun.Incarnation
 	}
@@ -252,6 +265,10 @@ func (c *ColdStart) Give(share client.RestoreRequest) (client.RestoreAnswer, err
 
 // Claim implements cluster.Origin.
 func (c *ColdStart) Claim(ctx context.Context, a cluster.Attempt) error {
+	if rehearsal.Is(a.Incarnation) {
+		detail := fmt.Sprintf("cluster %x, incarnation %d, a rehearsal", a.ClusterID, a.Incarnation)
+		return c.onRecord("cluster.restore", detail, func() error { return nil })
+	}
 	archive, err := c.Backup.open()
 	if err == nil {
 		err = c.onRecord("cluster.restore", fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {

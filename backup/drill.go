@@ -29,6 +29,8 @@ func (b *Backup) Drill(ctx context.Context, q client.ErrandRequest) (client.Dril
 		return client.DrillAnswer{}, err
 	case b.cfg.Archive == "":
 		return client.DrillAnswer{}, errNoArchive
+	case b.isRehearsal():
+		return client.DrillAnswer{}, errRehearsal
 	}
 	if d := b.drillOnRecord(id); d != nil {
 		return drillOf(d), nil
@@ -109,6 +111,9 @@ func (b *Backup) restoreInMemory(ctx context.Context) (report Report, err error)
 	}
 	archive, err := b.open()
 	if err != nil {
+		return report, err
+	}
+	if err := b.checkSoleWriter(ctx, archive); err != nil {
 		return report, err
 	}
 	list, err := b.objects(ctx, archive)

@@ -25,6 +25,8 @@ func archiveError(err error) error {
 		return conflict("archive_nothing", err.Error())
 	case errors.Is(err, snapshot.ErrTimes):
 		return conflict("archive_times", err.Error())
+	case errors.As(err, new(*snapshot.ForkError)):
+		return conflict("archive_fork", err.Error()+"; name one with --incarnation")
 	case errors.As(err, &gap):
 		return conflict("archive_gap", err.Error())
 	case errors.Is(err, errRecord):

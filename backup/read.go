@@ -26,7 +26,7 @@ import (
 type Reading struct {
 	Archive     *snapshot.Archive
 	Cluster     [16]byte // zero means the only cluster in the archive
-	Incarnation uint64   // 0 means the newest
+	Incarnation uint64   // 0 means the newest; a *snapshot.ForkError then means that it must be named
 	Index       uint64   // 0 means the newest in the archive
 	// Time, if set, overrides Index: the state that the archive had then, by the clocks of the peers.
 	Time time.Time
@@ -117,7 +117,21 @@ func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err
 			return nil, nil, errSeveralClusters
 		}
 	}
-	rings, err = snapshot.Keyrings(list)
+	if rings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
+		return list, rings, err
+	}
+	// After a fork, the newest keyring lacks the keys that the other incarnation has made since.
+	if err = r.Archive.CheckFork(ctx, list); errors.As(err, new(*snapshot.ForkError)) {
+		var own, others []snapshot.Item
+		for _, i := range rings {
+			if i.Incarnation == r.Incarnation {
+				own = append(own, i)
+			} else {
+				others = append(others, i)
+			}
+		}
+		return list, append(own, others...), nil
+	}
 	return list, rings, err
 }
 
@@ -219,6 +233,11 @@ func (r *Reading) unseal(ctx context.Context) (opened, error) {
 
 // openWith is open with the given keys.
 func (r Reading) openWith(ctx context.Context, o opened) (*archivedState, error) {
+	if r.Incarnation == 0 {
+		if err := r.Archive.CheckFork(ctx, forkEvidence(o.list, o.findings)); err != nil {
+			return nil, err
+		}
+	}
 	a := &archivedState{seal: o.keys, machine: fsm.New(fsm.Options{}), state: o.state, newest: o.newest}
 	if err := a.read(ctx, r, o.list); err != nil {
 		return nil, err

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -8,6 +9,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -49,7 +51,7 @@ type liveRestore struct {
 	marked  uint64 // value of sent at that time
 }
 
-// Restore plans a restore. With the code of a plan, it carries that plan out.
+// Restore plans a restore of the whole state. With the code of a plan, it carries that plan out.
 func (b *Backup) Restore(ctx context.Context, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
 	r, done, err := b.newRestore(ctx, progress)
 	if err != nil {
@@ -57,7 +59,7 @@ func (b *Backup) Restore(ctx context.Context, q client.RestoreArchiveRequest, pr
 	}
 	defer done()
 	if q.Confirm == "" {
-		err = r.read(ctx, q)
+		err = r.planAll(ctx, q)
 	} else {
 		err = r.confirmed(ctx, q)
 	}
@@ -75,11 +77,11 @@ func (r *liveRestore) confirmed(ctx context.Context, q client.RestoreArchiveRequ
 		r.plan = client.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
 		return nil
 	}
-	if q.Incarnation == 0 && q.Index == 0 && q.Time.IsZero() {
-		q.Incarnation, q.Index = incarnation, index
+	if q, err = targetOf(q); err != nil {
+		return err
 	}
 	before, _ := r.live.Staged()
-	if err := r.read(ctx, q); err != nil {
+	if err := r.planAll(ctx, q); err != nil {
 		return err
 	}
 	// Another peer may have carried out the same plan in the meantime.
@@ -87,12 +89,26 @@ func (r *liveRestore) confirmed(ctx context.Context, q client.RestoreArchiveRequ
 		return replica.Unavailable(err)
 	}
 	if subtle.ConstantTimeCompare([]byte(r.plan.Code), []byte(q.Confirm)) != 1 {
-		return restoreConflict("plan_outdated", "the code is not that of the plan as it would be now: keys were sealed, or something restored, since it was made, or the archive holds another snapshot; nothing was changed: ask for a new plan")
+		return errPlanOutdated
 	}
 	if now, ok := r.b.replica.View().Staged(); ok && now != before {
 		return restoreConflict("restore_running", "another restore is under way; nothing was changed")
 	}
 	return r.carryOut(ctx)
+}
+
+var errPlanOutdated = restoreConflict("plan_outdated", "the code is not that of the plan as it would be now: "+
+	"keys were sealed, or something restored, since it was made, the archive holds another snapshot, or the plan "+
+	"had another --path or --prefix; nothing was changed: ask for a new plan")
+
+// targetOf returns q with the state that its code names, unless q names a state itself.
+func targetOf(q client.RestoreArchiveRequest) (client.RestoreArchiveRequest, error) {
+	incarnation, index, err := parseRestoreCode(q.Confirm)
+	if q.Index == 0 && q.Time.IsZero() {
+		q.Index = index
+	}
+	q.Incarnation = cmp.Or(q.Incarnation, incarnation)
+	return q, err
 }
 
 // newRestore checks whether the cluster allows a restore now.
@@ -132,12 +148,17 @@ func (b *Backup) newRestore(ctx context.Context, progress func(client.RestoreLin
 	}, nil
 }
 
-// read reads the target from the archive, verifies it, and makes the plan.
+// read reads the target from the archive, verifies it, and describes it in the plan.
 func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequest) error {
 	id := r.state.Cluster.ID
 	list, err := r.b.objects(ctx, r.archive)
 	if err != nil {
 		return archiveError(err)
+	}
+	if target.Incarnation == 0 {
+		if target.Incarnation, err = r.defaultIncarnation(ctx, list); err != nil {
+			return archiveError(err)
+		}
 	}
 	// Read the keyring after the list, so that it has the keys of all listed objects.
 	keys, state, err := r.reinstate(ctx)
@@ -177,7 +198,19 @@ func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequ
 	if err != nil {
 		return archiveError(err)
 	}
-	return r.compare(head.Created)
+	r.describe(head.Created)
+	return nil
+}
+
+// defaultIncarnation returns the cluster's own incarnation. If that has no snapshot, as in a rehearsal,
+// it returns the newest one.
+func (r *liveRestore) defaultIncarnation(ctx context.Context, list []snapshot.Item) (uint64, error) {
+	_, own, _ := r.b.cfg.Log.Identity()
+	isOwn := func(i snapshot.Item) bool { return i.Kind == snapshot.Snapshot && i.Incarnation == own }
+	if slices.ContainsFunc(list, isOwn) {
+		return own, nil
+	}
+	return snapshot.NewestIncarnation(list), r.b.checkFork(ctx, r.archive)
 }
 
 // reinstate reads the current keyring, and returns its keys together with the archived ones.
@@ -192,19 +225,29 @@ func (r *liveRestore) reinstate(ctx context.Context) (*seal.Seal, seal.State, er
 	return keys, state, replica.KeyringError(err)
 }
 
-// compare describes in the plan what the archived state would change in the current one.
-func (r *liveRestore) compare(stored time.Time) error {
-	report, view := r.opened.report, r.opened.machine.View()
-	d := r.live.DifferenceTo(view)
+// describe begins the plan with the archived state and the current one.
+func (r *liveRestore) describe(stored time.Time) {
+	report := r.opened.report
 	r.plan = client.RestorePlan{Incarnation: report.Incarnation, Index: report.Index, Stored: &stored, Snapshot: report.Name, SnapshotIndex: report.Snapshot.Last, Entries: report.Entries,
 		Secrets: report.Secrets, Versions: report.Versions, Policies: report.Policies, DataHash: hex.EncodeToString(report.Data[:]),
-		LiveIndex: r.live.Index(), LiveSecrets: r.live.SecretCount(), LivePolicies: r.live.PolicyCount(),
-		SecretChanges: client.RecordChanges(d.Secrets), PolicyChanges: client.RecordChanges(d.Policies)}
+		LiveIndex: r.live.Index(), LiveSecrets: r.live.SecretCount(), LivePolicies: r.live.PolicyCount()}
+}
+
+// planAll reads the target, and plans to put it in the place of the whole current state.
+func (r *liveRestore) planAll(ctx context.Context, target client.RestoreArchiveRequest) error {
+	if err := r.read(ctx, target); err != nil {
+		return err
+	}
+	view := r.opened.machine.View()
+	d := r.live.DifferenceTo(view)
+	r.plan.SecretChanges, r.plan.PolicyChanges = client.RecordChanges(d.Secrets), client.RecordChanges(d.Policies)
+	secrets, policies := r.live.TokensChangedBy(view)
+	r.plan.SecretNames, r.plan.PolicyNames = r.namesOf(secrets, r.secretName), r.namesOf(policies, r.policyName)
 	if d.Newest != 0 {
 		newest := time.Unix(0, d.Newest).UTC()
 		r.plan.NewestChange = &newest
 	}
-	r.plan.Code = restoreCode(r.plan, r.state)
+	r.plan.Code = restoreCode(r.plan, r.state, nil)
 	size, _ := view.Size()
 	if _, limit := r.live.Size(); size > limit {
 		return &secret.Error{Code: secret.CodeFull, Message: fmt.Sprintf("what the archive holds, %d bytes, is over the limit of this cluster's state, %d: raise state_limit_bytes first; nothing was changed", size, limit)}
@@ -213,11 +256,15 @@ func (r *liveRestore) compare(stored time.Time) error {
 }
 
 // restoreCode returns the code of a plan. The code includes the generation of the seal, which
-// changes with each restore and each seal. So a code is valid only until then.
-func restoreCode(p client.RestorePlan, st seal.State) string {
+// changes with each restore and each seal. So a code is valid only until then. It also
+// includes the selection, so that the code for one secret never confirms a restore of everything.
+func restoreCode(p client.RestorePlan, st seal.State, only *client.Selection) string {
 	h := sha256.New()
 	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n", st.Cluster.ID, st.Cluster.Incarnation, st.Generation,
 		p.Incarnation, p.Index, p.Snapshot, p.DataHash, p.Secrets, p.Versions, p.Policies)
+	if only != nil {
+		fmt.Fprintf(h, "%q %q\n", only.Path, only.Prefix)
+	}
 	return fmt.Sprintf("%d-%d-%x", p.Incarnation, p.Index, h.Sum(nil)[:10])
 }
 

@@ -21,6 +21,9 @@ func (b *Backup) Save(ctx context.Context, q client.ErrandRequest) (client.Snaps
 	if b.cfg.Archive == "" {
 		return client.SnapshotAnswer{}, errNoArchive
 	}
+	if b.isRehearsal() {
+		return client.SnapshotAnswer{}, errRehearsal
+	}
 	answer, err := peers.Ask[client.ErrandRequest, client.SnapshotAnswer](ctx, b.cfg.Link, peers.Leader, callSave, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
 	if errors.Is(err, peers.ErrNoAnswer) {

@@ -42,7 +42,7 @@ func (b *Backup) openSeveral() (*spread.Bucket, error) {
 	if s.bucket != nil {
 		return s.bucket, nil
 	}
-	list, err := openStores(b.life, b.cfg.Archive)
+	list, err := openStores(b.life, b.cfg.Archive, b.mayWrite)
 	if err != nil {
 		return nil, err
 	}

@@ -54,13 +54,19 @@ func (b *Backup) Status() *client.ArchiveStatus {
 	switch {
 	case b.cfg.Archive == "":
 		return nil
+	case b.isRehearsal():
+		return &client.ArchiveStatus{Location: b.Name(), Rehearsal: true}
 	case s == nil:
 		return &client.ArchiveStatus{Location: b.Name(), Audit: b.audit.Load()}
 	}
 	st := s.Status()
+	var higher uint64
+	if found := b.superseded.Load(); found != nil {
+		higher = found.by
+	}
 	return &client.ArchiveStatus{SnapshotSeconds: s.Interval().Seconds(), Pruned: b.pruned.Load(), Active: true, Location: b.Name(), Shipped: st.Shipped, BehindSeconds: st.Behind.Seconds(),
 		Snapshot: st.Snapshot.Last, SnapshotTime: st.Snapshot.Modified, Error: st.Error, Since: st.Since, Audit: b.audit.Load(),
-		Ignored: st.Findings.String(), Cut: st.Cut, Found: st.Found, Stores: b.several.status()}
+		Ignored: st.Findings.String(), Cut: st.Cut, Found: st.Found, Stores: b.several.status(), SupersededBy: higher}
 }
 
 // The alarms of the peer that ships. They end when a later look at the archive finds nothing.
@@ -84,6 +90,9 @@ func (b *Backup) Alarms() (alarms []client.Alarm) {
 	if a.Cut > 0 {
 		alarms = append(alarms, client.Alarm{Kind: AlarmCut, Since: a.Found, Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. What this peer still has is stored again. "+
 			"Find out what can delete there, and protect the bucket with object lock", a.Cut)})
+	}
+	if a.SupersededBy != 0 {
+		alarms = append(alarms, b.supersededAlarm(a))
 	}
 	if late := lagging(a.Stores); len(late) > 0 {
 		alarms = append(alarms, storeAlarm(late))

@@ -148,6 +148,9 @@ func (r *liveRestore) pace(ctx context.Context) error {
 
 // archived waits until the archive has the log up to index.
 func (r *liveRestore) archived(ctx context.Context, index uint64) error {
+	if r.b.isRehearsal() { // it archives nothing
+		return nil
+	}
 	shipped, since := uint64(0), time.Now()
 	for {
 		now := uint64(0)

@@ -4,12 +4,14 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/internal/pause"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -20,8 +22,9 @@ const rekeyPatience = time.Minute
 func rekeyCommand() *cli.Command {
 	return &cli.Command{Name: "rekey", Usage: "give the cluster a new root key, and Keepers new shares (role superuser)",
 		Description: "No request waits for it. Until it is committed the old shares open the cluster, from then on the new ones do.\n" +
-			"Keepers are added or removed by name, once every peer has them in --keepers. Earlier recovery shares are\n" +
-			"worthless afterwards: export new ones. If it is interrupted, run the same command again, or --cancel.",
+			"Keepers are added or removed by name, once every peer has them in --keepers. Earlier recovery shares no\n" +
+			"longer open the cluster afterwards: export new ones. Keep the earlier ones until the archive has the\n" +
+			"new keyring. If it is interrupted, run the same command again, or --cancel.",
 		Flags: []cli.Flag{
 			&cli.IntFlag{Name: "shares", DefaultText: "that of the Keepers", Usage: "`NUMBER` of shares"},
 			&cli.IntFlag{Name: "threshold", DefaultText: "more than half", Usage: "`NUMBER` of shares needed to unseal"},
@@ -77,7 +80,11 @@ func rekey(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return needsRole(err, "superuser")
 	}
-	say("committed: the older recovery shares no longer open anything. ALARM until there are new ones: 'spikectl operator recover --recipients-file FILE' (role recover)")
+	say("committed: the older recovery shares no longer open the cluster. ALARM until there are new ones: " +
+		"'spikectl operator recover --recipients-file FILE' (role recover)")
+	if text := awaitArchivedKeyring(ctx, cl); text != "" {
+		say("%s", text)
+	}
 	keys, err := finishRekey(ctx, cl, c.Bool("wait"), say)
 	if err != nil {
 		return hinted{err, "the rekey is committed; what follows goes on by itself: 'spikectl key status'"}
@@ -86,6 +93,43 @@ func rekey(c *cli.Context, dial dialer) error {
 		say("share set: %s", describeShareSet(keys.ShareSet))
 	}
 	return show(c, map[string]any{"rekeyed": true, "id": q.ID, "shareSet": keys.ShareSet, "stale": keys.Stale}, func(io.Writer) {})
+}
+
+// keyringTimeout bounds the wait for the archive after a rekey. A healthy archive needs about a second.
+const keyringTimeout = 10 * time.Second
+
+// awaitArchivedKeyring waits until the archive has the log up to a committed rekey, and so its keyring.
+// It returns a text that says which recovery shares open the archive, or "" if there is no archive.
+func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
+	ctx, cancel := context.WithTimeout(ctx, keyringTimeout)
+	defer cancel()
+	var rekeyed uint64 // an index at or after the commit of the rekey; 0 while unknown
+	for failing := false; !failing; failing = failing || !pause.For(ctx, 200*time.Millisecond) {
+		status, err := cl.Status(ctx)
+		if err != nil || status.Outdated {
+			continue
+		}
+		archived := func(p client.PeerStatus) bool { return p.Archive != nil && !p.Archive.Rehearsal }
+		if !slices.ContainsFunc(status.Peers, archived) {
+			return ""
+		}
+		if rekeyed == 0 {
+			for _, p := range status.Peers {
+				rekeyed = max(rekeyed, p.AppliedIndex)
+			}
+		}
+		for _, p := range status.Peers {
+			if a := p.Archive; a != nil && a.Active {
+				if a.Shipped >= rekeyed {
+					return "the archive has the new keyring, so the new shares open it. " +
+						"The older shares still open what was archived before, and copies of it"
+				}
+				failing = a.Error != ""
+			}
+		}
+	}
+	return "WARNING: the archive is not known to have the new keyring. Until it has, only the older recovery shares " +
+		"open it: keep them until 'spikectl status' says that the archive has everything"
 }
 
 // rekeyFlags refuses flags that would be misunderstood. A number of 0, from an unset variable,

@@ -16,6 +16,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/node"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/snapshot"
@@ -39,6 +40,7 @@ func snapshotCommand() *cli.Command {
 		&cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "audit `DIRECTORY` (default: audit in the data directory)"},
 		&cli.StringFlag{Name: "id", Usage: "`ID` of the peer that begins"},
 		&cli.StringFlag{Name: "peer-address", Usage: "`HOST:PORT` of its peer link"},
+		&cli.BoolFlag{Name: "rehearsal", Usage: "make a cluster for a test, which never writes to an archive"},
 		yesFlag())
 	retention := append(reading[:len(reading)-2:len(reading)-2],
 		&cli.IntFlag{Name: "newest", Value: snapshot.DefaultRetention.Minimum, Usage: "`NUMBER` of newest snapshots that stay whatever their age"},
@@ -211,6 +213,8 @@ type archiveReport struct {
 	Ignored string `json:"ignored,omitempty"`
 	// Restored is the new incarnation after a restore.
 	Restored uint64 `json:"restored,omitempty"`
+	// Rehearsal reports whether the restored cluster is a rehearsal.
+	Rehearsal bool `json:"rehearsal,omitempty"`
 }
 
 func archiveReportOf(r backup.Report) archiveReport {
@@ -264,9 +268,16 @@ func restoreArchive(c *cli.Context) error {
 	id := c.String("id")
 	var refused error
 	report, incarnation, err := node.Restore(c.Context, node.Restoring{Reading: r, DataDir: dir, AuditDir: c.String("audit-dir"), ID: id, Address: c.String("peer-address"), Who: whoAmI(),
+		Rehearsal: c.Bool("rehearsal"),
 		Agree: func(found backup.Report) error {
 			endProgress(c)
-			refused = ask(c, fmt.Sprintf("The newest object in the archive is %s old. Make %s the beginning of a new cluster? If the one before still runs, there will be two", ageText(found.Newest), id))
+			question := "Make " + id + " the beginning of a new cluster? If the one before still runs, " +
+				"there will be two, and both write to the archive; a test needs --rehearsal"
+			if c.Bool("rehearsal") {
+				question = "Make " + id + " the beginning of a rehearsal?"
+			}
+			refused = ask(c, fmt.Sprintf("The newest object in the archive is %s old. %s",
+				ageText(found.Newest), question))
 			return refused
 		}})
 	if refused != nil {
@@ -277,11 +288,14 @@ func restoreArchive(c *cli.Context) error {
 		return remote(advised(err))
 	}
 	document := archiveReportOf(report)
-	document.Restored = incarnation
+	document.Restored, document.Rehearsal = incarnation, rehearsal.Is(incarnation)
 	return show(c, document, func(w io.Writer) {
 		document.print(w)
 		fmt.Fprintf(c.App.ErrWriter, "restored into %s, as incarnation %d. Now: start %s with --peers %s=%s alone; 'spikectl operator restore FILE --identity KEY' with the same shares; then let others join\n",
 			dir, incarnation, c.String("id"), c.String("id"), c.String("peer-address"))
+		if document.Rehearsal {
+			fmt.Fprintln(c.App.ErrWriter, "this is a rehearsal: it never writes to an archive, and needs its own Keepers")
+		}
 	})
 }
 
@@ -364,7 +378,11 @@ func probeArchive(c *cli.Context) error {
 func advised(err error) error {
 	var few *seal.NotEnoughError
 	var gap *snapshot.GapError
+	var fork *snapshot.ForkError
 	switch {
+	case errors.As(err, &fork):
+		return hinted{err, fmt.Sprintf("find out which one the applications used, and verify or restore it with "+
+			"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork", fork.Older, fork.Newer)}
 	case errors.As(err, &few):
 		return hinted{fmt.Errorf("%d of the %d recovery shares that open the archive were given", few.Good, few.Needed),
 			"give the files of different shares of the cluster's present share set, each with its own --share, and the keys that they are encrypted to with --identity"}

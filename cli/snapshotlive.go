@@ -19,6 +19,8 @@ func liveFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.BoolFlag{Name: "live", Usage: "restore into the running cluster, from the archive that its peers are configured with (role superuser)"},
 		&cli.StringFlag{Name: "confirm", Usage: "with --live: `CODE` of the plan that is to be carried out"},
+		&cli.StringFlag{Name: "path", Usage: "with --live: restore only the secret at `PATH`, as a new version"},
+		&cli.StringFlag{Name: "prefix", Usage: "with --live: restore only the secrets whose paths begin with `PREFIX`"},
 	}
 }
 
@@ -26,10 +28,12 @@ const restoreDescription = "Without --live: makes the data directory of the firs
 	"The cluster keeps its id and gets a higher incarnation, so that nothing of the one before is taken for its own. Start the peer with\n" +
 	"--peers naming it alone; open it with the same shares ('operator restore'); then let others join ('cluster join', 'cluster promote').\n" +
 	"New Keepers: 'spikectl key rekey'. It needs --archive, --data-dir, --id, --peer-address and shares.\n" +
+	"With --rehearsal, the new cluster and all peers that join it never write to an archive.\n" +
 	"\n" +
 	"With --live: puts secrets and policies as they were (--at, --incarnation) in the place of the present ones of a running cluster. The first\n" +
 	"call changes nothing: it verifies the archive, shows what would vanish, appear and change, and prints a code. The second, with\n" +
-	"--confirm CODE, does it, for all peers at once or not at all. An interrupted one is run again with the same code: what was done is not done twice."
+	"--confirm CODE, does it, for all peers at once or not at all. An interrupted one is run again with the same code: what was done is not done twice.\n" +
+	"With --path or --prefix, in both calls, only those secrets get their archived values, as new versions."
 
 // atFlag reads --at: an index or a time.
 func atFlag(c *cli.Context) (index uint64, when time.Time, err error) {
@@ -49,15 +53,17 @@ func atFlag(c *cli.Context) (index uint64, when time.Time, err error) {
 // restoreCommand runs one of the two kinds of restore.
 func restoreCommand(c *cli.Context) error {
 	if c.Bool("live") {
-		for _, name := range []string{"archive", "cluster", "share", "identity", "data-dir", "audit-dir", "id", "peer-address"} {
+		for _, name := range []string{"archive", "cluster", "share", "identity", "data-dir", "audit-dir", "id", "peer-address", "rehearsal"} {
 			if c.IsSet(name) && !fromEnvironment(c, name) {
 				return usage("--%s is not for --live: the peers read their own archive, with their own keys", name)
 			}
 		}
 		return over(connectForever, restoreLive)(c)
 	}
-	if c.IsSet("confirm") {
-		return usage("--confirm is for --live")
+	for _, name := range []string{"confirm", "path", "prefix"} {
+		if c.IsSet(name) {
+			return usage("--%s is for --live", name)
+		}
 	}
 	for _, name := range []string{"archive", "data-dir", "id", "peer-address"} {
 		if c.String(name) == "" {
@@ -86,6 +92,13 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if q.Index, q.Time, err = atFlag(c); err != nil {
 		return err
 	}
+	// An empty value, from an unset variable, must not mean "everything".
+	if c.IsSet("path") || c.IsSet("prefix") {
+		q.Only = &client.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
+		if c.IsSet("path") && c.IsSet("prefix") || *q.Only == (client.Selection{}) {
+			return usage("give either --path or --prefix, and not an empty one")
+		}
+	}
 	cl, ctx, err := dial()
 	if err != nil {
 		return err
@@ -96,6 +109,10 @@ func restoreLive(c *cli.Context, dial dialer) error {
 		return interrupted(ctx, needsRole(err, "superuser"))
 	}
 	return show(c, plan, func(w io.Writer) {
+		if plan.Only != nil {
+			printSelected(w, c.App.ErrWriter, plan)
+			return
+		}
 		printPlan(w, plan)
 		if plan.RestoredAt == 0 {
 			fmt.Fprintf(c.App.ErrWriter, "nothing was changed. To do it: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
@@ -120,8 +137,11 @@ func restoreProgress(c *cli.Context, l client.RestoreLine) {
 		return
 	}
 	what := "objects of the archive read"
-	if l.Step == "staging" {
+	switch l.Step {
+	case "staging":
 		what = "records staged"
+	case "writing":
+		what = "secrets written"
 	}
 	_ = control(c.App.ErrWriter, fmt.Sprintf("\r\x1b[K%d of %d %s", l.Done, l.Total, what))
 }
@@ -144,13 +164,44 @@ func printPlan(w io.Writer, p client.RestorePlan) {
 		newest = ", the newest change of " + shortTime(*p.NewestChange)
 	}
 	fmt.Fprintf(w, "in the place of index %d%s: %s, %s\n", p.LiveIndex, newest, count(p.LiveSecrets, "secret"), countAs(p.LivePolicies, "policy", "policies"))
-	changes := func(what string, r client.RecordChanges) {
+	changes := func(what string, r client.RecordChanges, names client.RecordNames) {
 		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Appear, r.Vanish, r.Change)
+		printNames(w, r, names)
 	}
-	changes("secrets", p.SecretChanges)
-	changes("policies", p.PolicyChanges)
+	changes("secrets", p.SecretChanges, p.SecretNames)
+	changes("policies", p.PolicyChanges, p.PolicyNames)
 	if p.RestoredAt == 0 {
 		fmt.Fprintf(w, "whatever was changed after index %d is lost with it; it stays in the archive\n", p.Index)
 		fmt.Fprintf(w, "code %s\n", p.Code)
 	}
+}
+
+// printNames lists the records that a restore removes, brings back and changes.
+func printNames(w io.Writer, counts client.RecordChanges, names client.RecordNames) {
+	list := func(verb string, names []string, total uint64) {
+		for _, name := range names {
+			fmt.Fprintf(w, "    %-8s  %s\n", verb, name)
+		}
+		if more := total - uint64(len(names)); more > 0 {
+			fmt.Fprintf(w, "    %-8s  … and %d more\n", verb, more)
+		}
+	}
+	list("vanishes", names.Vanish, counts.Vanish)
+	list("returns", names.Appear, counts.Appear)
+	list("changes", names.Change, counts.Change)
+}
+
+// printSelected prints the plan or the result of a restore of selected secrets.
+func printSelected(w, notes io.Writer, p client.RestorePlan) {
+	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n", p.Index, p.Incarnation, shortTime(*p.Stored))
+	fmt.Fprintf(w, "  secrets: %d return, %d change, %d have that value already, %d left out as deleted\n",
+		p.SecretChanges.Appear, p.SecretChanges.Change, p.Unchanged, p.Deleted)
+	printNames(w, p.SecretChanges, p.SecretNames)
+	if written := p.SecretChanges.Appear + p.SecretChanges.Change; p.RestoredAt != 0 {
+		fmt.Fprintf(notes, "restored: %s written\n", count(int(written), "new version"))
+		return
+	}
+	fmt.Fprintln(w, "each value becomes a new version; older versions and metadata do not come back")
+	fmt.Fprintf(w, "code %s\n", p.Code)
+	fmt.Fprintf(notes, "nothing was changed. To do it, run the same command with --confirm %s\n", p.Code)
 }

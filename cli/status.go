@@ -12,6 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
 func statusCommand() *cli.Command {
@@ -127,6 +128,8 @@ func archiveText(peers []client.PeerStatus) (text string) {
 	for _, p := range peers {
 		switch a := p.Archive; {
 		case a == nil:
+		case a.Rehearsal:
+			return "REHEARSAL: this cluster never writes to it"
 		case !a.Active:
 			if text == "" {
 				text = "nothing is shipped into it now; a leader begins once it has its keys"
@@ -135,6 +138,9 @@ func archiveText(peers []client.PeerStatus) (text string) {
 			text = "has everything"
 			if a.BehindSeconds > 0 {
 				text = fmt.Sprintf("lacks the last %.1f s", a.BehindSeconds)
+			}
+			if a.SupersededBy != 0 {
+				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to it; of this one it %s", a.SupersededBy, text)
 			}
 			if a.Snapshot > 0 {
 				text += ", newest snapshot " + shortTime(a.SnapshotTime)
@@ -188,7 +194,11 @@ func drillText(s client.Status) string {
 }
 
 func printStatus(w io.Writer, s client.Status) {
-	fmt.Fprintf(w, "Cluster   %s, incarnation %d: %s\n", orDash(s.ClusterID), s.Incarnation, clusterState(s))
+	state := clusterState(s)
+	if rehearsal.Is(s.Incarnation) {
+		state += " (a rehearsal)"
+	}
+	fmt.Fprintf(w, "Cluster   %s, incarnation %d: %s\n", orDash(s.ClusterID), s.Incarnation, state)
 	fmt.Fprintf(w, "Leader    %s, term %d; can lose %s\n", orDash(s.Leader), s.Term, count(s.Tolerance, "more peer"))
 	known := ""
 	if s.Outdated && s.ClusterID != "" {
@@ -201,7 +211,9 @@ func printStatus(w io.Writer, s client.Status) {
 	fmt.Fprintf(w, "State     %s%s, %s, %s of %s%s\n", known, count(s.Secrets, "secret"), countAs(s.Policies, "policy", "policies"), bytesText(s.StateBytes), bytesText(s.StateLimit), quotas)
 	fmt.Fprintf(w, "Keepers   %s, threshold %d\n", goodOf(s.Keepers), s.Threshold)
 	if text := archiveText(s.Peers); text != "" {
-		text += drillText(s) + auditArchiveText(s.Peers)
+		if !rehearsal.Is(s.Incarnation) { // its drills are those of the cluster that it was restored from
+			text += drillText(s) + auditArchiveText(s.Peers)
+		}
 		fmt.Fprintf(w, "Archive   %s\n", text)
 	}
 	for _, a := range s.Alarms {

@@ -39,6 +39,12 @@ func InspectData(ctx context.Context, dir string) (Report, error) {
 	return membership.InspectData(ctx, dir)
 }
 
+// IncarnationOf returns the incarnation of the data in dir, or 0 if there is none. The peer may run.
+func IncarnationOf(dir string) (uint64, error) {
+	m, err := membership.ReadMarker(dir)
+	return m.GetIncarnation(), err
+}
+
 // Recover turns a stopped peer into a cluster of its own: see membership.Recover.
 func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64, err error) {
 	return membership.Recover(ctx, r)

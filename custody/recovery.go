@@ -104,7 +104,7 @@ func (c *Custody) RecoveryWritten(ctx context.Context, q client.RecoveryWrittenR
 	case err != nil:
 		return replica.Unavailable(err)
 	case result.Code == fsmpb.Code_SUPERSEDED:
-		return &secret.Error{Code: secret.CodeConflict, Reason: "superseded", Message: "the shares are of another share set than the cluster's: a rekey came first, and they open nothing; write new ones"}
+		return &secret.Error{Code: secret.CodeConflict, Reason: "superseded", Message: "the shares are of another share set than the cluster's: a rekey came first, and they no longer open the cluster; write new ones"}
 	case result.Code != fsmpb.Code_OK:
 		return secret.Errorf(secret.CodeInternal, "the state machine refused it: %s", result.Code)
 	}

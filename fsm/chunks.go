@@ -142,43 +142,61 @@ type Changes struct{ Appear, Vanish, Change uint64 }
 
 // DifferenceTo returns what replacing v by to would change. It compares revisions and times, not
 // ciphertexts. So a record that was only encrypted again counts as unchanged.
-func (v *View) DifferenceTo(to *View) (d Difference) {
-	d.Secrets = compare(v.secrets, to.secrets, func(a, b *secretRecord) bool {
-		d.Newest = max(d.Newest, a.pb.Updated)
+func (v *View) DifferenceTo(to *View) Difference {
+	secrets, policies, newest := v.difference(to)
+	return Difference{Secrets: secrets.count(), Policies: policies.count(), Newest: newest}
+}
+
+// ChangedTokens has the tokens of the records that Changes counts, in their order.
+type ChangedTokens struct{ Appear, Vanish, Change []Token }
+
+func (t ChangedTokens) count() Changes {
+	return Changes{Appear: uint64(len(t.Appear)), Vanish: uint64(len(t.Vanish)), Change: uint64(len(t.Change))}
+}
+
+// TokensChangedBy returns the records that DifferenceTo counts.
+func (v *View) TokensChangedBy(to *View) (secrets, policies ChangedTokens) {
+	secrets, policies, _ = v.difference(to)
+	return secrets, policies
+}
+
+func (v *View) difference(to *View) (secrets, policies ChangedTokens, newest int64) {
+	secrets = compare(v.secrets, to.secrets, func(a, b *secretRecord) bool {
+		newest = max(newest, a.pb.Updated)
 		return b == nil || a.head == b.head
 	})
-	d.Policies = compare(v.policies, to.policies, func(a, b *policyRecord) bool {
-		d.Newest = max(d.Newest, a.pb.Updated)
+	policies = compare(v.policies, to.policies, func(a, b *policyRecord) bool {
+		newest = max(newest, a.pb.Updated)
 		return b == nil || a.pb.Revision == b.pb.Revision && a.pb.Created == b.pb.Created && a.pb.Updated == b.pb.Updated
 	})
-	return d
+	return secrets, policies, newest
 }
 
 // compare walks two trees at once. It calls same for each record of the first tree, with the record
 // of the same token in the second tree or with nil.
-func compare[R keyed](from, to tree[R], same func(a, b R) bool) (c Changes) {
+func compare[R keyed](from, to tree[R], same func(a, b R) bool) (c ChangedTokens) {
 	var none R
 	next, stop := iter.Pull(func(yield func(R) bool) { to.scan(yield) })
 	defer stop()
 	other, ok := next()
 	from.scan(func(r R) bool {
 		for ok && bytes.Compare(other.key()[:], r.key()[:]) < 0 {
-			c.Appear++
+			c.Appear = append(c.Appear, *other.key())
 			other, ok = next()
 		}
 		if !ok || *other.key() != *r.key() {
 			same(r, none)
-			c.Vanish++
+			c.Vanish = append(c.Vanish, *r.key())
 			return true
 		}
 		if !same(r, other) {
-			c.Change++
+			c.Change = append(c.Change, *r.key())
 		}
 		other, ok = next()
 		return true
 	})
 	for ; ok; other, ok = next() {
-		c.Appear++
+		c.Appear = append(c.Appear, *other.key())
 	}
 	return c
 }

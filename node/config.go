@@ -109,6 +109,9 @@ type Config struct {
 	// archive, instead of an empty state. Set it on all peers. It has no effect on a peer with
 	// data.
 	RestoreLatest bool
+	// Rehearsal keeps this peer from writing to the archive. With RestoreLatest, the restored cluster is
+	// a rehearsal permanently. The peers of such a cluster do not need the setting.
+	Rehearsal bool
 	// KeyMaxAge is the age at which the leader rotates a key automatically; 0 means never. Set the
 	// same value on all peers.
 	KeyMaxAge time.Duration

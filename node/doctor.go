@@ -17,6 +17,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/snapshot/s3"
 )
@@ -262,6 +264,11 @@ func (e *examination) keepers() {
 func (e *examination) archive() {
 	if e.cfg.Archive == "" {
 		e.add("archive", Warning, "none is configured", "set --archive: without it, the loss of all disks is the loss of all secrets")
+		return
+	}
+	if incarnation, _ := cluster.IncarnationOf(raftDir(e.cfg.DataDir)); e.cfg.Rehearsal || rehearsal.Is(incarnation) {
+		e.add("archive", Warning, "this peer belongs to a rehearsal, which never writes to it",
+			"for production, restore into another directory without --rehearsal")
 		return
 	}
 	stores := backup.Stores(e.cfg.Archive)

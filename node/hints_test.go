@@ -72,7 +72,12 @@ func TestHintsAboutABucket(t *testing.T) {
 	// The peer may not delete, and another identity may.
 	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
 	shown("each decrypted", "snapshot", "drill")
-	clock.advance(2 * time.Minute)
+	nodetest.Eventually(t, "the leader prunes, a minute after it noticed that it leads", func() error {
+		if clock.advance(10 * time.Second); careFor(t, super).Pruned == nil {
+			return errors.New("not yet")
+		}
+		return nil
+	})
 	dir := t.TempDir()
 	spikectl(t, c, "cluster", "settings", "set", "wire_recovery=on")
 	spikectl(t, c, "operator", "recover", "--socket", c.Socket(nodetest.Role("recover")), "--plaintext", "--out", dir)

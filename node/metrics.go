@@ -67,7 +67,8 @@ func (m metrics) core(s monitor.Sink, status cluster.Status) {
 		s.Flag("spike_alarm", alarmHelp, on, "kind", string(kind))
 	}
 	alarms := slices.Concat(n.backup.Alarms(), n.accord.Alarms(), n.custody.Alarms())
-	for _, kind := range []string{accord.Alarm, custody.AlarmRoster, backup.AlarmForeign, backup.AlarmCut, backup.AlarmStore} {
+	for _, kind := range []string{accord.Alarm, custody.AlarmRoster, backup.AlarmForeign, backup.AlarmCut,
+		backup.AlarmStore, backup.AlarmSuperseded} {
 		on := slices.ContainsFunc(alarms, func(a client.Alarm) bool { return a.Kind == kind })
 		s.Flag("spike_alarm", alarmHelp, on, "kind", kind)
 	}
@@ -169,7 +170,7 @@ func (m metrics) keepers(s monitor.Sink) {
 
 func (m metrics) archive(s monitor.Sink) {
 	st := m.n.backup.Status()
-	if st == nil {
+	if st == nil || st.Rehearsal {
 		return
 	}
 	m.drills(s)

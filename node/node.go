@@ -173,7 +173,8 @@ func (n *Node) makeServices() (err error) {
 	}
 	n.backup = backup.New(n.ctx, backup.Config{ID: n.cfg.ID, Archive: n.cfg.Archive, Quorum: n.cfg.ArchiveQuorum, Spool: spool, AuditDir: n.cfg.auditDir(), SnapshotEvery: n.cfg.ArchiveSnapshotEvery,
 		LogBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Door: n.store, Link: link, Leader: n.leaderArchive,
-		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.clock.Now, Logger: n.log})
+		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.clock.Now, Logger: n.log,
+		Rehearsal: n.cfg.Rehearsal})
 	n.custody, err = custody.New(n.ctx, custody.Config{ID: n.cfg.ID, Dir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Door: n.store, Members: standing{n}, Link: link, Turns: long,
 		Incarnation: n.incarnation, Barred: n.barred, BeforeOpening: n.anchor.Reconcile, MayInitialise: n.backup.MayInitialise,
 		KeeperInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, AgreedTime: n.clock.Agreed,

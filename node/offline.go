@@ -16,6 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/durable"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
 // These functions work on the data directory of a stopped peer, or create one. Each change is
@@ -99,6 +100,8 @@ type Restoring struct {
 	DataDir, AuditDir string // as in Config; DataDir may hold only the audit log
 	ID, Address       string // id of the peer, and its host:port for other peers
 	Who               string // name of the operator for the audit log
+	// Rehearsal makes a cluster that never writes to an archive, whatever its peers are configured with.
+	Rehearsal bool
 	// Agree, if set, is called after the archive was verified and before anything is written. Its error
 	// ends Restore.
 	Agree func(backup.Report) error
@@ -119,6 +122,9 @@ func Restore(ctx context.Context, r Restoring) (report backup.Report, incarnatio
 		return report, 0, err
 	}
 	incarnation = seeding.Incarnation + rand.Uint64N(1<<20)
+	if r.Rehearsal {
+		incarnation = rehearsal.Of(incarnation)
+	}
 	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address, incarnation, r.Logger
 	if err := durable.MkdirAll(r.DataDir); err != nil {
 		return report, 0, err

@@ -65,6 +65,8 @@ var Settings = []Setting{
 	{"archive-quorum", []string{"SPIKE_NEXUS_ARCHIVE_QUORUM"}, "how many of several stores in --archive must have what is archived; 0 means a majority", func(c *Config) any { return &c.ArchiveQuorum }},
 	{"archive-snapshot-every", []string{"SPIKE_NEXUS_ARCHIVE_SNAPSHOT_EVERY"}, "age at which a snapshot in the archive has a successor", func(c *Config) any { return &c.ArchiveSnapshotEvery }},
 	{"restore-latest", []string{"SPIKE_NEXUS_RESTORE_LATEST"}, "when all --peers are empty, begin with the newest state of the archive; does nothing where there is data", func(c *Config) any { return &c.RestoreLatest }},
+	{"rehearsal", []string{"SPIKE_NEXUS_REHEARSAL"}, "only read the archive, to test --restore-latest",
+		func(c *Config) any { return &c.Rehearsal }},
 	{"drain-grace", []string{"SPIKE_NEXUS_DRAIN_GRACE"}, "time for which a drained peer still serves while its readiness already fails", func(c *Config) any { return &c.DrainGrace }},
 	{"development", []string{"SPIKE_DEVELOPMENT"}, "accept the authority of \"spikectl dev\" without an alarm", func(c *Config) any { return &c.Development }},
 	{"log-level", []string{"SPIKE_SYSTEM_LOG_LEVEL"}, "debug, info, warn or error", func(c *Config) any { return &c.LogLevel }},

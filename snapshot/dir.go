@@ -149,11 +149,14 @@ func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Ob
 				return err
 			case ctx.Err() != nil:
 				return ctx.Err()
-			case !entry.Type().IsRegular() || strings.HasPrefix(entry.Name(), "."):
-				return nil
 			}
 			rel, err := filepath.Rel(d.root, place)
-			if name := filepath.ToSlash(rel); err == nil && strings.HasPrefix(name, prefix) && name > after {
+			switch name := filepath.ToSlash(rel); {
+			case err != nil:
+			case entry.IsDir() && name != "." && name+"0" <= after: // "0" follows "/": all its names are skipped
+				return fs.SkipDir
+			case !entry.Type().IsRegular() || strings.HasPrefix(entry.Name(), "."):
+			case strings.HasPrefix(name, prefix) && name > after:
 				names = append(names, name)
 			}
 			return err

@@ -102,6 +102,11 @@ type ArchiveStatus struct {
 	Cut     uint64    `json:"cut,omitempty"`
 	Found   time.Time `json:"found,omitzero"` // when one of the two was first seen
 
+	// SupersededBy is a higher incarnation of the cluster that has written to the archive, or 0.
+	SupersededBy uint64 `json:"supersededBy,omitempty"`
+	// Rehearsal reports whether this peer belongs to a rehearsal, which only reads the archive.
+	Rehearsal bool `json:"rehearsal,omitempty"`
+
 	Stores []ArchiveStore `json:"stores,omitempty"` // stores of the archive, if there are several
 
 	SnapshotSeconds float64 `json:"snapshotSeconds"`  // time between two snapshots

@@ -22,18 +22,26 @@ const RouteSnapshotRestore = "/v1/sys/snapshots/restore"
 
 // RestoreArchiveRequest selects the state of the archive to restore.
 type RestoreArchiveRequest struct {
-	Incarnation uint64    `json:"incarnation,omitempty"` // 0: the newest
+	Incarnation uint64    `json:"incarnation,omitempty"` // 0: the cluster's own
 	Index       uint64    `json:"index,omitempty"`       // 0: the latest in the archive
 	Time        time.Time `json:"time,omitzero"`         // alternative to an index
 	// Confirm is the code of the plan to carry out. If it is empty, the peer only makes a plan. The
-	// code alone identifies the state to restore.
+	// code identifies the state to restore; Only must be that of the plan.
 	Confirm string `json:"confirm,omitempty"`
+	// Only, if set, restores just these secrets, as new versions. Everything else stays as it is.
+	Only *Selection `json:"only,omitempty"`
+}
+
+// Selection selects secrets. Exactly one of its fields is set.
+type Selection struct {
+	Path   string `json:"path,omitempty"`   // path of one secret
+	Prefix string `json:"prefix,omitempty"` // text that the paths begin with
 }
 
 // RestoreLine is one line of the answer. The last line holds a plan or a failure. Without that
 // line, the answer is incomplete.
 type RestoreLine struct {
-	Step  string `json:"step,omitempty"` // "reading" the archive, or "staging" its records on all peers
+	Step  string `json:"step,omitempty"` // "reading" the archive, "staging" its records, or "writing" secrets
 	Done  uint64 `json:"done,omitempty"` // number of objects or records
 	Total uint64 `json:"total,omitempty"`
 
@@ -60,6 +68,13 @@ type RestorePlan struct {
 	LivePolicies  int           `json:"livePolicies"`
 	SecretChanges RecordChanges `json:"secretChanges"`
 	PolicyChanges RecordChanges `json:"policyChanges"`
+	SecretNames   RecordNames   `json:"secretNames,omitzero"`
+	PolicyNames   RecordNames   `json:"policyNames,omitzero"`
+	// Only is the selection of the request. Of the selected secrets, Unchanged have their archived value
+	// already, and Deleted had a deleted newest version in the archive. Neither kind is written.
+	Only      *Selection `json:"only,omitempty"`
+	Unchanged int        `json:"unchanged,omitempty"`
+	Deleted   int        `json:"deleted,omitempty"`
 	// RestoredAt is the Raft index of the restore. It is 0 if this is only a plan.
 	RestoredAt uint64 `json:"restoredAt,omitempty"`
 }
@@ -71,13 +86,28 @@ type RecordChanges struct {
 	Change uint64 `json:"change"`
 }
 
+// RecordNames has the names of the records that RecordChanges counts. Each list is sorted, and ends
+// after MaxPlanNames names.
+type RecordNames struct {
+	Appear []string `json:"appear,omitempty"`
+	Vanish []string `json:"vanish,omitempty"`
+	Change []string `json:"change,omitempty"`
+}
+
+// MaxPlanNames is the greatest length of a list in RecordNames.
+const MaxPlanNames = 1000
+
+// maxRestoreLine bounds a line of the answer, in bytes. A plan with the longest names fits.
+const maxRestoreLine = 64 << 20
+
 // RestoreArchive plans a restore, or carries out a plan. progress, if not nil, receives the
 // progress.
 //
 // If a peer fails, the Client asks another one. A restore is never carried out twice under the
 // same code. CodeConflict means that the restore is impossible now, or that the plan is
 // outdated. Its Reason and message say more, and nothing was changed. After CodeUnknown, repeat
-// the call with the same code.
+// the call with the same code. A restore with Only may stop halfway, with the Reason
+// "restore_incomplete"; the same call then writes the rest.
 func (c *Client) RestoreArchive(ctx context.Context, q RestoreArchiveRequest, progress func(RestoreLine)) (RestorePlan, error) {
 	body, err := secret.EncodeJSON(q)
 	if err != nil {
@@ -143,6 +173,7 @@ func (c *Client) restoreArchive(ctx context.Context, peer string, body []byte, p
 		return plan, false, c.refusal(response.StatusCode, message)
 	}
 	lines := bufio.NewScanner(response.Body)
+	lines.Buffer(nil, maxRestoreLine)
 	for lines.Scan() {
 		silent.Reset(stalled)
 		var line RestoreLine

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
 // fence tells the members from before a recovery, when they come back, that the cluster continues
@@ -42,6 +43,7 @@ func (ms *Members) fence() {
 // not end a good cluster:
 //
 //   - Two incarnations that were recovered independently did not replace each other.
+//   - A rehearsal replaces no real cluster.
 //   - Learners, and peers that are not members here, are ignored.
 //   - A peer that has had a leader for Timing.Settled continues. It remembers the other incarnation
 //     durably, and raises an alarm.
@@ -51,6 +53,9 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	m := ms.marker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_STARTED || string(s.GetClusterId()) != string(m.GetClusterId()) ||
 		s.GetIncarnation() <= m.GetIncarnation() || s.GetSucceeds() < m.GetIncarnation() || !ms.hasSay(from) {
+		return
+	}
+	if rehearsal.Is(s.GetIncarnation()) && !rehearsal.Is(m.GetIncarnation()) {
 		return
 	}
 	ms.step.Lock()
