@@ -21,6 +21,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
 // fakeLog is the log of n1. n1 leads, and its configuration changes at once.
@@ -157,8 +158,9 @@ func TestWhatDoesNotSupersede(t *testing.T) {
 	compareIncarnation("n1", own[:], incarnation, incarnation)
 	compareIncarnation("n1", own[:], incarnation-1, incarnation)
 	compareIncarnation("n1", own[:], incarnation+1, incarnation-1) // recovered independently of this incarnation
-	compareIncarnation("n2", own[:], incarnation+1, incarnation)   // not a member
-	compareIncarnation("n3", own[:], incarnation+1, incarnation)   // a learner
+	compareIncarnation("n1", own[:], rehearsal.Of(incarnation), rehearsal.Of(incarnation)-1)
+	compareIncarnation("n2", own[:], incarnation+1, incarnation) // not a member
+	compareIncarnation("n3", own[:], incarnation+1, incarnation) // a learner
 	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_STARTED || log.failed != nil {
 		t.Fatalf("%v, %v, %v", m, err, log.failed)
 	}

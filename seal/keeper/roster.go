@@ -4,6 +4,8 @@ import (
 	"slices"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
 // Roster lists the members of a cluster. Peers send it with each share and each settling, and the
@@ -38,7 +40,17 @@ func validIDs(ids []string) bool {
 	})
 }
 
+// isRehearsal reports whether the roster is that of a cluster that rehearses a restore.
+func (r Roster) isRehearsal() bool { return rehearsal.Is(r.Incarnation) }
+
+// isReal reports whether the roster is that of a cluster that is no rehearsal.
+func (r Roster) isReal() bool { return r.Incarnation > 0 && !r.isRehearsal() }
+
+// newerThan reports whether r replaces old. A real cluster takes its Keepers back from a rehearsal.
 func (r Roster) newerThan(old Roster) bool {
+	if r.isReal() && old.isRehearsal() {
+		return true
+	}
 	return r.Incarnation > old.Incarnation || r.Incarnation == old.Incarnation && r.Index > old.Index
 }
 

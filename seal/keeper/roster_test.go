@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"
 )
@@ -184,5 +185,29 @@ func TestShareWithoutRoster(t *testing.T) {
 		if _, err := member(t, a, r.url, id, keeper.Roster{}).Fetch(ctx, at); !errors.Is(err, want) {
 			t.Errorf("%s: %v, not %v", id, err, want)
 		}
+	}
+}
+
+// A rehearsal has the real cluster's id, shares and names, and a higher incarnation. It gets neither its
+// roster nor its keys into a Keeper of that cluster.
+func TestRehearsalTakesNoKeeper(t *testing.T) {
+	t.Parallel()
+	a := authority(t, "spike.ist")
+	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+	ctx, at := t.Context(), slot(1, 1, 1, 1)
+	test := member(t, a, r.url, "n1", keeper.Roster{IDs: []string{"n1"}, Incarnation: rehearsal.Of(2), Index: 9})
+	production := member(t, a, r.url, "n2", keeper.Roster{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
+	// The rehearsal is first at a Keeper that has restarted.
+	if err := errors.Join(test.Place(ctx, at, share(7)), production.Place(ctx, at, share(7))); err != nil {
+		t.Fatal(err)
+	}
+	for what, err := range map[string]error{"the same share": test.Place(ctx, at, share(7)),
+		"a rekey": test.Place(ctx, slot(1, 1, 2, 1), share(8)), "settling": test.Settle(ctx, at.Cluster, at.Set, 9)} {
+		if !errors.Is(err, seal.ErrForeignSet) {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+	if _, err := production.Fetch(ctx, at); err != nil {
+		t.Error(err)
 	}
 }

@@ -79,6 +79,7 @@ func (h *held) learn(r Roster) {
 //     recovery may have been a mistake, and their data the good one. A rekey ends that, and so does
 //     taking them in and removing them.
 //   - Only a member can add another set: see isMember.
+//   - A rehearsal changes nothing while a share of the real cluster is here.
 //
 // It is safe for concurrent use.
 type vault struct {
@@ -120,6 +121,12 @@ func (v *vault) isMember(peer string) bool {
 	return !slices.ContainsFunc(v.shares, func(h *held) bool { return !h.roster.lists(peer) })
 }
 
+// isClosedTo reports whether r is the roster of a rehearsal, and this Keeper serves a real cluster. The
+// caller holds mu.
+func (v *vault) isClosedTo(r Roster) bool {
+	return r.isRehearsal() && slices.ContainsFunc(v.shares, func(h *held) bool { return h.roster.isReal() })
+}
+
 // learn gives a newer roster to the shares that its sender may have. The caller holds mu.
 func (v *vault) learn(peer string, r Roster) {
 	for _, h := range v.shares {
@@ -142,6 +149,9 @@ func (v *vault) find(c seal.ClusterRef, set [16]byte) *held {
 func (v *vault) place(peer string, slot seal.Slot, share []byte, roster Roster) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
+	if v.isClosedTo(roster) {
+		return seal.ErrForeignSet
+	}
 	h, err := v.admit(peer, slot.Cluster, slot.Set)
 	if h != nil && h.slot == slot && subtle.ConstantTimeCompare(h.share.Bytes(), share) == 1 {
 		h.learn(roster)
@@ -223,6 +233,9 @@ func (v *vault) prove(peer string, slot seal.Slot, keeper string, nonce [32]byte
 func (v *vault) settle(peer string, c seal.ClusterRef, set [16]byte, asOf uint64, roster Roster) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
+	if v.isClosedTo(roster) {
+		return seal.ErrForeignSet
+	}
 	h, err := v.admit(peer, c, set)
 	switch {
 	case err != nil:
