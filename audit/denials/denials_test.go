@@ -3,6 +3,7 @@ package denials_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -97,10 +98,12 @@ func TestSeries(t *testing.T) {
 	if err := d.Record(refusal); err != nil || l.last().Phase != audit.PhaseDecision {
 		t.Error("another decision is not recorded singly:", err)
 	}
-	opening := l.records[denials.Single]
-	if opening.Phase != audit.PhaseSeries || opening.Request == "" {
-		t.Fatalf("%+v", opening)
+	// Concurrent records have no order: the opening one may overtake single ones.
+	at := slices.IndexFunc(l.records, func(r audit.Record) bool { return r.Phase == audit.PhaseSeries })
+	if at < 0 || l.phases()[audit.PhaseSeries] != 1 || l.records[at].Request == "" {
+		t.Fatalf("%+v", l.records)
 	}
+	opening := l.records[at]
 
 	l.pass(denials.Span) // the next denial ends the series, and is recorded singly again
 	if err := d.Record(denial("a", 0)); err != nil {

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os/exec"
 	"path/filepath"
@@ -88,29 +89,57 @@ func crash(t *testing.T, keepers int) *crashing {
 // peer.
 func (c *crashing) kill(step failpoint.Name, victim *process.Child, first, again func(context.Context) error) {
 	c.t.Helper()
+	c.killAny(step, []*process.Child{victim}, first, again)
+}
+
+// killLeader is kill for a step that the leader takes in the background. An election may happen at
+// any time, so the step is armed at all peers.
+func (c *crashing) killLeader(step failpoint.Name, first, again func(context.Context) error) {
+	c.t.Helper()
+	var all []*process.Child
+	for i := range c.Peers() {
+		all = append(all, c.Peer(i))
+	}
+	c.killAny(step, all, first, again)
+}
+
+// killAny is kill for the candidate that reaches the step first.
+func (c *crashing) killAny(step failpoint.Name, candidates []*process.Child, first, again func(context.Context) error) {
+	c.t.Helper()
 	limit, cancel := context.WithCancel(ctx)
 	defer cancel()
-	pid, _, ok := victim.Running()
-	if !ok {
-		c.t.Fatalf("%s does not run", victim.Name)
+	for _, p := range candidates {
+		if _, _, ok := p.Running(); !ok {
+			c.t.Fatalf("%s does not run", p.Name)
+		}
+		c.must(c.Arm(p, step))
 	}
-	c.must(c.Arm(victim, step))
 	var wait sync.WaitGroup
 	var result atomic.Value // of the command; it matters only if the process survives
 	result.Store("no answer")
 	wait.Go(func() { result.Store(fmt.Sprint(first(limit))) })
-	c.eventually(fmt.Sprintf("%s dies at %s", victim.Name, step), func() error {
-		if now, _, ok := victim.Running(); ok && now == pid {
-			return fmt.Errorf("it lives; error of the command: %s", result.Load())
+	c.eventually(fmt.Sprintf("a process reaches %s", step), func() error {
+		if !slices.ContainsFunc(candidates, c.Reached) {
+			return fmt.Errorf("none has; error of the command: %s", result.Load())
 		}
 		return nil
 	})
+	victims := slices.DeleteFunc(candidates, c.Disarm)
+	for _, p := range victims {
+		c.eventually(fmt.Sprintf("%s dies at %s", p.Name, step), func() error {
+			if _, _, ok := p.Running(); ok {
+				return errors.New("it lives")
+			}
+			return nil
+		})
+	}
 	cancel()
 	wait.Wait()
-	began := time.Now()
-	c.must(victim.Start())
-	c.eventually(fmt.Sprintf("after %s died at %s the same completes", victim.Name, step), func() error { return again(ctx) })
-	c.t.Logf("%s died at %s; the same was complete after %s", victim.Name, step, time.Since(began).Round(time.Millisecond))
+	for _, p := range victims {
+		c.must(p.Start())
+		c.t.Logf("%s died at %s", p.Name, step)
+	}
+	c.eventually(fmt.Sprintf("after a crash at %s the same completes", step), func() error { return again(ctx) })
 }
 
 // finish stops the load, restarts every peer, and reads all acknowledged writes through each of
@@ -288,12 +317,14 @@ func TestCrashesInRotation(t *testing.T) {
 		return func(ctx context.Context) error { return cl.RotateKeys(ctx, "data") }
 	}
 	for n, step := range []failpoint.Name{failpoint.SealReplaceBefore, failpoint.SealReplaceAfter} {
+		c.eventually("all peers serve", func() error { return serves(c.all, 3) })
 		at := (c.leader(c.all) + n) % 3
 		c.kill(step, c.Peer(at), rotate(c.each[at]), rotate(c.all))
 	}
 	for _, step := range []failpoint.Name{failpoint.NodeResealBefore, failpoint.NodeResealAfter, failpoint.NodeArchiveBefore} {
-		leader := c.leader(c.all)
-		c.kill(step, c.Peer(leader), rotate(c.each[leader]), rotate(c.all))
+		// A rotation with an unknown outcome may not have happened, and then no peer takes the step.
+		rotated := func(ctx context.Context) error { return harness.Poll(ctx, func() error { return rotate(c.all)(ctx) }) }
+		c.killLeader(step, rotated, rotate(c.all))
 	}
 	c.eventually("nothing is under a previous key", func() error {
 		keys, err := c.all.Keys(ctx)
@@ -308,12 +339,13 @@ func TestCrashesInRotation(t *testing.T) {
 		return nil
 	})
 	for n, step := range []failpoint.Name{failpoint.SealRefillBefore, failpoint.SealRefillAfter} {
-		leader := c.leader(c.all)
+		// Peers that have just restarted need the Keepers before one of them loses its share.
+		c.eventually("all peers serve", func() error { return serves(c.all, 3) })
 		empty := func(context.Context) error { // a Keeper loses its share
 			c.Keeper(n).Kill()
 			return c.Keeper(n).Start()
 		}
-		c.kill(step, c.Peer(leader), empty, func(context.Context) error {
+		c.killLeader(step, empty, func(context.Context) error {
 			s, err := status(c.all)
 			if err == nil && slices.ContainsFunc(s.Keepers, func(k client.KeeperStatus) bool { return k.Health != "good" }) {
 				err = fmt.Errorf("%+v", s.Keepers)
@@ -325,6 +357,9 @@ func TestCrashesInRotation(t *testing.T) {
 	c.load.Wait()
 	c.stop = make(chan struct{})
 	for n, step := range []failpoint.Name{failpoint.NodeSealBefore, failpoint.NodeUnsealBefore, failpoint.NodeSealAfter, failpoint.NodeUnsealAfter} {
+		if n%2 == 0 {
+			c.eventually("all peers serve", func() error { return serves(c.all, 3) })
+		}
 		at := (c.leader(c.all) + n/2) % 3
 		act := func(cl *client.Client) func(context.Context) error {
 			return func(ctx context.Context) error {

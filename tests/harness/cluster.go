@@ -293,6 +293,11 @@ func (c *Cluster) ArmFreeze(p *process.Child, step failpoint.Name) error {
 	return c.Arm(p, failpoint.Freeze+step)
 }
 
+// Disarm undoes Arm. It reports whether that was in time: otherwise the process has reached the step.
+func (c *Cluster) Disarm(p *process.Child) bool {
+	return os.Remove(c.path("data", p.Name+".failpoint")) == nil
+}
+
 // Reached reports whether a process died or froze at the step of the last Arm.
 func (c *Cluster) Reached(p *process.Child) bool {
 	_, err := os.Stat(c.path("data", p.Name+".failpoint"))
