@@ -72,7 +72,8 @@ func question[A any](a *Admin, method, route, op string, roles []secret.Role, do
 
 // inquiry returns a question that has a request. Its record has the object of the request, and the
 // detail that about returns.
-func inquiry[Q, A any](a *Admin, route string, rule rule[Q], object func(Q) string, do func(context.Context, Q) (A, error)) Action {
+func inquiry[Q, A any](a *Admin, route string, rule rule[Q], object func(Q) string,
+	do func(context.Context, store.Request, Q) (A, error)) Action {
 	return Action{route, http.MethodPost, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
 		var q Q
 		if err := decode(&q); err != nil {
@@ -87,14 +88,27 @@ func inquiry[Q, A any](a *Admin, route string, rule rule[Q], object func(Q) stri
 		if invalid != nil {
 			return nil, invalid
 		}
-		return do(ctx, q)
+		return do(ctx, r, q)
 	}}
+}
+
+// minTimeout is the least time that a change gets, whatever timeout its caller has sent.
+const minTimeout = 3 * time.Second
+
+// detach returns the context for a change, which ends after limit at the latest. It ignores a caller
+// that leaves, and a timeout below minTimeout. Otherwise the caller could end the wait for the result,
+// and so keep the outcome out of the audit log.
+func detach(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, max(time.Until(deadline), minTimeout))
+	}
+	return context.WithTimeout(context.WithoutCancel(ctx), limit)
 }
 
 // operate has the door authorise and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
 func operate[Q, A any](ctx context.Context, a *Admin, r store.Request, rule rule[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
-	ctx, cancel := context.WithTimeout(ctx, cmp.Or(rule.within, patience))
+	ctx, cancel := detach(ctx, cmp.Or(rule.within, patience))
 	defer cancel()
 	act := store.Act{Op: rule.op, Roles: rule.roles}
 	var invalid error

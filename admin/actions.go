@@ -59,7 +59,7 @@ func (a *Admin) Actions() []Action {
 		question(a, http.MethodPost, client.RouteKeepersVerify, "keeper.verify", readers, func(ctx context.Context) (client.KeepersAnswer, error) { return custody.Keepers(ctx, true) }),
 
 		inquiry(a, client.RouteAuditSearch, rule[client.AuditSearchRequest]{op: "audit.search", roles: auditors, within: searchPatience, about: aboutSearch},
-			func(q client.AuditSearchRequest) string { return q.Path }, a.cfg.Auditor.Search),
+			func(q client.AuditSearchRequest) string { return q.Path }, a.search),
 
 		question(a, http.MethodGet, client.RouteSnapshots, "snapshot.schedule", readers, backup.Care),
 		change(a, client.RouteSnapshotSave, rule[client.ErrandRequest]{op: "snapshot.save", roles: superusers, within: errandPatience, about: aboutErrand("snapshot ")}, backup.Save),
@@ -212,7 +212,11 @@ func aboutSearch(q client.AuditSearchRequest) (string, error) {
 	case q.Identity != "":
 		detail = "identity " + q.Identity + ", " + detail
 	}
-	return detail, nil
+	if !q.Until.IsZero() && q.Until.Before(q.Since) {
+		return detail, secret.Invalid("until", "it is earlier than since")
+	}
+	_, invalid := secret.ParsePrefix(q.Path)
+	return detail, invalid
 }
 
 func aboutErrand(what string) func(client.ErrandRequest) (string, error) {

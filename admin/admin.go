@@ -82,8 +82,9 @@ type Members interface {
 
 // Auditor searches the audit logs of all peers.
 type Auditor interface {
-	// Search returns one page. CodeSealed means that this peer has no keys to look for a path.
-	Search(context.Context, client.AuditSearchRequest) (client.AuditSearchAnswer, error)
+	// Search returns one page, with the paths of secrets if names is true. CodeSealed means that this
+	// peer has no keys to look for a path, or to decrypt one.
+	Search(ctx context.Context, q client.AuditSearchRequest, names bool) (client.AuditSearchAnswer, error)
 }
 
 // Config has the door and the services of an Admin.
@@ -117,6 +118,13 @@ func (a *Admin) RecoveryShares(ctx context.Context, r store.Request) ([]seal.Rec
 		return nil, err
 	}
 	return shares, nil
+}
+
+// search returns one page of an audit search. A sealed peer shows no names.
+func (a *Admin) search(ctx context.Context, r store.Request, q client.AuditSearchRequest) (
+	client.AuditSearchAnswer, error) {
+	names := !a.cfg.Door.Sealed() && a.cfg.Door.CanListAll(ctx, r.Caller)
+	return a.cfg.Auditor.Search(ctx, q, names)
 }
 
 // Restore accepts one recovery share.

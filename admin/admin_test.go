@@ -14,6 +14,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spike-ha/spike-ha/admin"
@@ -252,7 +253,7 @@ func (m members) Undrain(_ context.Context, q client.MemberRequest) error {
 
 type auditor struct{ w *world }
 
-func (a auditor) Search(_ context.Context, q client.AuditSearchRequest) (client.AuditSearchAnswer, error) {
+func (a auditor) Search(_ context.Context, q client.AuditSearchRequest, _ bool) (client.AuditSearchAnswer, error) {
 	a.w.ask("search %s", q.Path)
 	return client.AuditSearchAnswer{}, nil
 }
@@ -492,4 +493,33 @@ func TestOutsideTheTable(t *testing.T) {
 	if _, err := w.RestoreArchive(ctx, as(secret.RoleSuperuser), client.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.was()) > 0 {
 		t.Error(err)
 	}
+}
+
+// watchful is a Custody that fails as the real one does when its context has ended.
+type watchful struct{ admin.Custody }
+
+func (watchful) RotateKeys(ctx context.Context, _ client.RotateRequest) error {
+	if ctx.Err() != nil {
+		return secret.Errorf(secret.CodeUnknown, "no result in time")
+	}
+	return nil
+}
+
+// A caller cannot keep the outcome of its action out of the log by a short timeout, or by leaving.
+func TestActionsOutlastTheirCallers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld()
+		door := store.New(store.Config{Recorder: &w.log})
+		actions := admin.New(admin.Config{Door: door, Custody: watchful{custody{w}}, Backup: backup{w},
+			Members: members{w}}).Actions()
+		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == client.RouteKeyRotate })
+		expired, cancel := context.WithTimeout(ctx, 0)
+		defer cancel()
+		_, err := actions[at].Answer(expired, as(secret.RoleSuperuser), func(any) error { return nil })
+		got := w.log.take()
+		if err != nil || len(got) != 2 || !strings.HasPrefix(got[1], "key.rotate outcome allow ok") {
+			t.Error(got, err)
+		}
+	})
 }

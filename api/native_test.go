@@ -88,7 +88,9 @@ func (a *alone) hold(t *testing.T, config *tls.Config, route string) (release fu
 
 type noKeys struct{ store.Keys }
 
-func (noKeys) Sealed() bool { return true }
+func (noKeys) Sealed() bool                       { return true }
+func (noKeys) EncryptName(string) (string, error) { return "", nil }
+
 func (noKeys) HashPath(string) (string, error) {
 	return "", secret.Errorf(secret.CodeSealed, "no keys")
 }

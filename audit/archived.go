@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Closed lists the paths of the closed files in dir, oldest first. No Log writes to them any more.
@@ -45,17 +46,8 @@ func Span(path string) (first, last uint64, err error) {
 	if first, err = strconv.ParseUint(number, 10, 64); err != nil {
 		return unknown("its name was changed")
 	}
-	file, err := os.Open(path)
+	tail, err := readTail(path, maxLine+1)
 	if err != nil {
-		return 0, 0, err
-	}
-	defer file.Close()
-	end, err := file.Seek(0, io.SeekEnd)
-	if err != nil {
-		return 0, 0, err
-	}
-	tail := make([]byte, min(end, maxLine+1))
-	if _, err := file.ReadAt(tail, end-int64(len(tail))); err != nil {
 		return 0, 0, err
 	}
 	whole := bytes.HasSuffix(tail, []byte("\n"))
@@ -79,9 +71,11 @@ var (
 
 // Part is a copy of a closed file of a peer's log.
 type Part struct {
-	Name        string // name of the copy, for findings
-	Incarnation uint64 // the copies of one incarnation form one chain
-	First, Last uint64 // numbers of its records, according to the copy's name
+	Name        string    // name of the copy, for findings
+	Peer        string    // peer that wrote the log
+	Stored      time.Time // time of the upload, as the store claims it
+	Incarnation uint64    // the copies of one incarnation form one chain
+	First, Last uint64    // numbers of its records, according to the copy's name
 	// Read passes the whole content to read. ErrAltered and ErrMissing become findings. Other
 	// errors, including those of read, end the verification.
 	Read func(read func(io.Reader) error) error

@@ -4,6 +4,8 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -12,7 +14,9 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"sort"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -20,12 +24,33 @@ import (
 type Query struct {
 	// Paths are texts that Record.Path may have. If there are none, every path matches. Records of
 	// series always match, because their refusals may have been about any path.
-	Paths  []string
-	Caller string // SPIFFE id; "" matches every caller
+	Paths []string
+	// Prefix widens Paths: a secret also matches if its path is Prefix, or below it. See Covers.
+	Prefix string
+	// Decrypt returns the path of a Record.Name. If it is nil or fails, that name matches every Prefix.
+	Decrypt func(name string) (string, error) `json:"-"`
+	Caller  string                            // SPIFFE id; "" matches every caller
 	// Since and Until bound the time of the records, both included. A zero Until means now.
 	Since, Until time.Time
 	After        uint64 // number of the last record that was searched before
 }
+
+// Covers reports whether path is q.Prefix, or is below it by whole segments.
+func (q Query) Covers(path string) bool {
+	rest, ok := strings.CutPrefix(path, q.Prefix)
+	return ok && q.Prefix != "" && (rest == "" || rest[0] == '/' || strings.HasSuffix(q.Prefix, "/"))
+}
+
+// Overlaps reports whether q asks for a part of a period. A zero time leaves that end open.
+func (q Query) Overlaps(from, until time.Time) bool {
+	return (until.IsZero() || !until.Before(q.Since)) && (q.Until.IsZero() || !from.After(q.Until))
+}
+
+// IsEarly reports whether t is so long before q.Since that no earlier record of its log can match.
+func (q Query) IsEarly(t time.Time) bool { return !t.IsZero() && t.Before(q.Since.Add(-skew)) }
+
+// IsLate reports whether t is so long after q.Until that no later record of its log can match.
+func (q Query) IsLate(t time.Time) bool { return !q.Until.IsZero() && t.After(q.Until.Add(skew)) }
 
 // Page is a part of the answer to a Query.
 type Page struct {
@@ -39,7 +64,8 @@ type Page struct {
 	// moved away.
 	First uint64
 	From  time.Time
-	// Damaged reports whether something in the searched files is not a record. Verify says where.
+	// Damaged reports whether something in the searched files is not a record, or does not continue the
+	// record before it. Verify says where.
 	Damaged bool
 }
 
@@ -48,51 +74,95 @@ const (
 	pageRecords = 500
 	pageBytes   = 1 << 20  // of records that match
 	pageScan    = 64 << 20 // of records that were searched
+	pageFiles   = 2048
 )
 
 // skew is how far the clock of a peer may go back. Files are skipped only if they are older or newer
 // by more than that.
 const skew = time.Hour
 
-// Find returns the next records of the log in dir that match q. The log may be in use. Find checks no
-// chain: Verify does. The returned error concerns reading.
+// Find returns the next records of the log in dir that match q. The log may be in use. Find does not
+// notice files that are absent: FindHoles does. The returned error concerns reading.
 func Find(ctx context.Context, dir string, q Query) (Page, error) {
 	files, err := list(dir)
+	if err != nil || len(files) == 0 {
+		return Page{Through: q.After, End: true}, err
+	}
+	first, err := firstRecord(files[0])
 	if err != nil {
 		return Page{}, err
 	}
-	f := finder{Query: q, ctx: ctx, needles: needles(q)}
-	openings := make([]Record, len(files))
-	for i, path := range files {
-		if openings[i], err = firstRecord(path); err != nil {
-			return Page{}, err
-		}
+	start, err := firstFile(files, q)
+	if err != nil {
+		return Page{}, err
 	}
-	if len(files) > 0 {
-		f.page.First, f.page.From = openings[0].Seq, openings[0].Time
-	}
-	f.page.Through = q.After
-	for i, path := range files {
-		if !q.Until.IsZero() && openings[i].Time.After(q.Until.Add(skew)) {
+	f := newFinder(ctx, q)
+	f.page.First, f.page.From = first.Seq, first.Time
+	for i := start; i < len(files); i++ {
+		if late, err := isLate(files[i:], q); err != nil {
+			return f.page, err
+		} else if late {
 			break
 		}
-		if i+1 < len(files) {
-			if next := openings[i+1]; next.Seq > 0 && (next.Seq <= q.After+1 || next.Time.Before(q.Since.Add(-skew))) {
-				continue
-			}
-		}
-		if err := f.file(path); err != nil {
+		if err := f.file(files[i]); err != nil {
 			return f.page, err
 		}
-		if f.full {
+		if f.full || i-start >= pageFiles {
 			if f.page.Through <= q.After {
-				return f.page, fmt.Errorf("%s: %w", filepath.Base(path), ErrDamaged)
+				return f.page, fmt.Errorf("%s: %w", filepath.Base(files[i]), ErrDamaged)
 			}
 			return f.page, nil
 		}
 	}
 	f.page.End = true
 	return f.page, nil
+}
+
+// Scan is Find for the content of one file. It always reads all of it.
+func Scan(ctx context.Context, content io.Reader, q Query) (Page, error) {
+	f := newFinder(ctx, q)
+	if err := f.scan(content); err != nil {
+		return f.page, err
+	}
+	f.page.End = !f.full
+	_, err := io.Copy(io.Discard, content)
+	return f.page, err
+}
+
+// firstFile returns the index of the first file that may have records for q. Here and in isLate, two
+// files must agree, so that one moment of a wrong clock hides no records.
+func firstFile(files []string, q Query) (_ int, failed error) {
+	isEarly := func(i int) bool {
+		r, err := firstRecord(files[i])
+		if err != nil {
+			failed = err
+		}
+		return q.IsEarly(r.Time)
+	}
+	start := sort.Search(len(files)-1, func(i int) bool {
+		return firstOf(files[i+1]) > q.After+1 && !(isEarly(i+1) && isEarly(i))
+	})
+	return start, failed
+}
+
+// isLate reports whether files begin after the period of q.
+func isLate(files []string, q Query) (bool, error) {
+	if q.Until.IsZero() {
+		return false, nil
+	}
+	for _, path := range files[:min(2, len(files))] {
+		if r, err := firstRecord(path); err != nil || !q.IsLate(r.Time) {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// firstOf returns the number of the first record of a file, by its name. It is 0 for another name.
+func firstOf(path string) uint64 {
+	number := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(path), filePrefix), fileSuffix)
+	n, _ := strconv.ParseUint(number, 10, 64)
+	return n
 }
 
 // firstRecord returns the first record of a file. It is zero if the file is new or damaged.
@@ -109,33 +179,39 @@ func firstRecord(path string) (r Record, err error) {
 	return r, err
 }
 
-// needles returns texts of which each matching line has one. With them, most lines need not be
-// decoded.
-func needles(q Query) (list [][]byte) {
-	field := func(name, value string) []byte {
-		text, _ := json.Marshal(value) // a string can always be marshalled
-		return append([]byte(`"`+name+`":`), text...)
-	}
-	for _, path := range q.Paths {
-		list = append(list, field("path", path))
-	}
-	switch {
-	case len(list) > 0:
-		list = append(list, field("phase", PhaseSeries), field("phase", PhaseCounted))
-	case q.Caller != "":
-		list = append(list, field("caller", q.Caller))
-	}
-	return list
-}
+// field returns a field as a line has it.
+func field(name, value string) []byte { return appendText([]byte(`"`+name+`":`), value) }
 
 // finder carries out one Query.
 type finder struct {
 	Query
-	ctx          context.Context
-	needles      [][]byte
+	ctx context.Context
+	// A matching line has caller, and one of paths or a matching name. So most lines need no decoding.
+	caller       []byte
+	paths        [][]byte
+	names        map[string]bool // results of hasName
+	in           *bufio.Reader
 	page         Page
 	size, search int // bytes that matched, and that were searched
 	full         bool
+}
+
+func newFinder(ctx context.Context, q Query) *finder {
+	f := &finder{Query: q, ctx: ctx, names: map[string]bool{}, in: bufio.NewReaderSize(nil, maxLine)}
+	f.page.Through = q.After
+	if q.Caller != "" {
+		f.caller = field("caller", q.Caller)
+	}
+	for _, path := range q.Paths {
+		f.paths = append(f.paths, field("path", path))
+	}
+	if q.Prefix != "" {
+		f.paths = append(f.paths, bytes.TrimSuffix(field("path", q.Prefix), []byte(`"`)))
+	}
+	if len(f.paths) > 0 {
+		f.paths = append(f.paths, field("phase", PhaseSeries), field("phase", PhaseCounted))
+	}
+	return f
 }
 
 func (f *finder) file(path string) error {
@@ -144,14 +220,18 @@ func (f *finder) file(path string) error {
 		return err
 	}
 	defer file.Close()
-	in := bufio.NewReaderSize(file, maxLine)
+	return f.scan(file)
+}
+
+func (f *finder) scan(content io.Reader) error {
+	f.in.Reset(content)
 	var last []byte // latest searched line
 	for n := 0; ; n++ {
-		line, err := in.ReadSlice('\n')
+		line, err := f.in.ReadSlice('\n')
 		if errors.Is(err, bufio.ErrBufferFull) { // longer than any record
 			f.page.Damaged = true
 			for errors.Is(err, bufio.ErrBufferFull) {
-				_, err = in.ReadSlice('\n')
+				_, err = f.in.ReadSlice('\n')
 			}
 			line = nil
 		}
@@ -165,13 +245,17 @@ func (f *finder) file(path string) error {
 		if err != nil {
 			return err
 		}
-		if line == nil || before(line, f.After) {
+		if seq, ok := seqOf(line); line == nil || ok && seq <= f.After {
 			continue
+		}
+		line = line[:len(line)-1]
+		if len(last) > 0 && !continues(line, last) {
+			f.page.Damaged = true
 		}
 		if f.full = f.search >= pageScan || f.size >= pageBytes || len(f.page.Records) >= pageRecords; f.full {
 			break
 		}
-		f.line(line[:len(line)-1])
+		f.line(line)
 		last = append(last[:0], line...)
 	}
 	var r Record
@@ -181,9 +265,25 @@ func (f *finder) file(path string) error {
 	return nil
 }
 
+// continues reports whether line ends with the hash of the line before it.
+func continues(line, previous []byte) bool {
+	var text [2 * sha256.Size]byte
+	sum := sha256.Sum256(previous)
+	hex.Encode(text[:], sum[:])
+	return bytes.HasSuffix(bytes.TrimSuffix(line, []byte(`"}`)), text[:])
+}
+
 func (f *finder) line(line []byte) {
 	f.search += len(line) + 1
-	if len(f.needles) > 0 && !slices.ContainsFunc(f.needles, func(n []byte) bool { return bytes.Contains(line, n) }) {
+	if _, ok := seqOf(line); !ok {
+		f.page.Damaged = true
+	}
+	if !bytes.Contains(line, f.caller) {
+		return
+	}
+	named := f.hasName(line)
+	has := func(text []byte) bool { return bytes.Contains(line, text) }
+	if len(f.paths) > 0 && !named && !slices.ContainsFunc(f.paths, has) {
 		return
 	}
 	var r Record
@@ -191,9 +291,8 @@ func (f *finder) line(line []byte) {
 		f.page.Damaged = true
 		return
 	}
-	series := r.Phase == PhaseSeries || r.Phase == PhaseCounted
 	switch {
-	case len(f.Paths) > 0 && !series && !slices.Contains(f.Paths, r.Path):
+	case len(f.paths) > 0 && !named && !r.IsSeries() && !slices.Contains(f.Paths, r.Path) && !f.Covers(r.Path):
 	case f.Caller != "" && r.Caller != f.Caller:
 	case r.Time.Before(f.Since), !f.Until.IsZero() && r.Time.After(f.Until):
 	default:
@@ -202,14 +301,29 @@ func (f *finder) line(line []byte) {
 	}
 }
 
-// before reports whether a line is a record up to the number after. It reads only the number, with
-// which each record begins.
-func before(line []byte, after uint64) bool {
-	number, ok := bytes.CutPrefix(line, []byte(`{"seq":`))
-	if !ok || after == 0 {
+// hasName reports whether line has an encrypted name that matches the prefix.
+func (f *finder) hasName(line []byte) bool {
+	if f.Prefix == "" {
 		return false
 	}
+	_, name, ok := bytes.Cut(line, []byte(`,"name":"`))
+	if !ok || f.Decrypt == nil {
+		return ok
+	}
+	name, _, _ = bytes.Cut(name, []byte(`"`))
+	matches, known := f.names[string(name)]
+	if !known {
+		path, err := f.Decrypt(string(name))
+		matches = err != nil || f.Covers(path)
+		f.names[string(name)] = matches
+	}
+	return matches
+}
+
+// seqOf returns the number with which each record begins, without decoding the line.
+func seqOf(line []byte) (seq uint64, ok bool) {
+	number, ok := bytes.CutPrefix(line, []byte(`{"seq":`))
 	number, _, _ = bytes.Cut(number[:min(len(number), 21)], []byte(","))
 	seq, err := strconv.ParseUint(string(number), 10, 64)
-	return err == nil && seq <= after
+	return seq, ok && err == nil
 }

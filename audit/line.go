@@ -16,6 +16,7 @@ func (r *Record) appendLine(b []byte) []byte {
 	b = appendText(append(b, `,"op":`...), r.Op)
 	b = appendField(b, `,"phase":`, r.Phase)
 	b = appendField(b, `,"path":`, r.Path)
+	b = appendField(b, `,"name":`, r.Name)
 	b = appendField(b, `,"decision":`, r.Decision)
 	b = appendField(b, `,"by":`, r.By)
 	b = appendField(b, `,"result":`, r.Result)

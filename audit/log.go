@@ -1,6 +1,7 @@
 package audit
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
@@ -23,6 +24,9 @@ const DefaultFileBytes = 64 << 20
 // maxPending bounds the bytes that wait for a disk that does not accept them.
 const maxPending = 4 << 20
 
+// hangTimeout is the time after which a write or an fsync in progress counts as a failure.
+const hangTimeout = 10 * time.Second
+
 // AnchorEvery is the number of records after which an anchor is due.
 const AnchorEvery = 1024
 
@@ -32,6 +36,9 @@ type Config struct {
 	Peer      string // peer that writes the log; part of each record
 	FileBytes int64  // size at which a new file begins; 0 means DefaultFileBytes
 	Now       func() time.Time
+	// Reserve, if set, returns the number of bytes that the log leaves free on its file system. Only
+	// outcomes and the log's own records may use them.
+	Reserve func() int64
 }
 
 // Log is an open audit log. It is safe for concurrent use.
@@ -48,6 +55,9 @@ type Log struct {
 	anchored uint64     // count at the last anchor
 	failed   error      // permanent error: a failed fsync, or the log is closed
 	stalled  error      // error of the last write; nil after a successful one
+	opened   uint64     // number of the current file's opening record
+	room     int64      // bytes that may be chained before the free space is checked again
+	noRoom   error      // result of that check
 
 	lock     *os.File      // the directory, locked for this process
 	lost     chan struct{} // closed when an fsync has failed
@@ -78,6 +88,10 @@ var ErrInUse = errors.New("the audit log is in use by another process: this peer
 // ErrNotDurable means that an fsync has failed. The log accepts no records until it is opened
 // again.
 var ErrNotDurable = errors.New("the audit log could not be made durable, restart the peer")
+
+// ErrDelayed accompanies an error of Append after which the log keeps the record. The log writes it
+// when the disk accepts records again.
+var ErrDelayed = errors.New("the record is written when the disk accepts it")
 
 // Open continues the log in cfg.Dir, or begins a new one. It cuts off an incomplete last line, and
 // removes a last file without a complete line. A crash leaves these, and they were never
@@ -183,6 +197,7 @@ func (l *Log) reopen(path string, scan *scan) error {
 		return errors.Join(err, file.Close())
 	}
 	l.file, l.written, l.size, l.at = file, scan.goodBytes, scan.goodBytes, scan.last
+	l.opened = scan.first.Seq
 	return nil
 }
 
@@ -215,7 +230,9 @@ func rewrite(file *os.File, size int64) error {
 }
 
 // Append adds r to the chain and writes it. If durable is true, it also calls fsync. Concurrent
-// calls share writes and fsyncs.
+// calls share writes and fsyncs. After an error the log does not have r, unless it is ErrDelayed.
+//
+// A full disk delays an outcome, but never drops it: its intent is on record already.
 func (l *Log) Append(r Record, durable bool) error {
 	err := l.append(r, durable)
 	if err != nil {
@@ -236,7 +253,14 @@ func (l *Log) append(r Record, durable bool) error {
 		l.mu.Unlock()
 		return err
 	}
-	if l.pending > maxPending {
+	if l.room <= 0 && l.cfg.Reserve != nil && r.Phase != PhaseOutcome {
+		l.mu.Unlock()
+		if err := l.checkSpace(); err != nil {
+			return err
+		}
+		return l.append(r, durable)
+	}
+	if l.pending > maxPending && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
 		// No record is added until the disk has taken those that wait.
 		if err := l.flush(false); err != nil {
@@ -258,7 +282,22 @@ func (l *Log) append(r Record, durable bool) error {
 		}
 	}
 	l.mu.Unlock()
-	return l.flush(durable)
+	if err := l.flush(durable); err != nil {
+		return fmt.Errorf("%w; %w", err, ErrDelayed)
+	}
+	return nil
+}
+
+// Rotate closes the current file, unless it has only its opening record.
+func (l *Log) Rotate() error {
+	l.mu.Lock()
+	if l.failed != nil || l.at.Count == l.opened {
+		defer l.mu.Unlock()
+		return l.failed
+	}
+	l.rotate("")
+	l.mu.Unlock()
+	return l.flush(true)
 }
 
 // chain sets the number, the time and the hash of r, and adds r to the last chunk. It returns false,
@@ -280,13 +319,14 @@ func (l *Log) chain(r Record) bool {
 	open.bytes = append(open.bytes, '\n')
 	l.pending += len(open.bytes) - before
 	l.size += int64(len(open.bytes) - before)
+	l.room -= int64(len(open.bytes) - before)
 	return true
 }
 
 // rotate begins a new file, with an opening record. The caller holds mu.
 func (l *Log) rotate(breakDetail string) {
 	l.chunks = append(l.chunks, chunk{file: filepath.Join(l.cfg.Dir, fileName(l.at.Count+1))})
-	l.size = 0
+	l.size, l.opened = 0, l.at.Count+1
 	if breakDetail != "" {
 		l.chain(Record{Op: OpBreak, Format: Format, Detail: breakDetail})
 		return
@@ -422,19 +462,25 @@ func (l *Log) Count() uint64 {
 }
 
 // Err returns the reason why the log accepts no records now, or nil. The error is permanent, or it
-// is that of the last write, which the next record retries.
+// is that of the last attempt, which Retry and the next record repeat. Err never waits for the disk.
 func (l *Log) Err() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.failed != nil {
-		return l.failed
+	if err := cmp.Or(l.failed, l.stalled, l.noRoom); err != nil {
+		return err
 	}
-	return l.stalled
+	if max(l.writing.running(), l.syncing.running()) > hangTimeout {
+		return fmt.Errorf("the audit log cannot be written: its disk has not responded for %s", hangTimeout)
+	}
+	return nil
 }
 
 // Lost returns a channel that is closed when an fsync has failed. Then the log permanently refuses
 // all records, with ErrNotDurable.
 func (l *Log) Lost() <-chan struct{} { return l.lost }
+
+// begunAnew begins the detail of a break after which nothing of the previous log is left.
+const begunAnew = "begun anew"
 
 // Reconcile compares the log with the anchor that the cluster has for it. If the log does not
 // contain that point, it was cut, replaced or lost. Then ok is false, and a new file begins with an
@@ -453,7 +499,7 @@ func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
 	l.at.Count = max(l.at.Count, anchor.Count)
 	detail := fmt.Sprintf("the chain of this log did not lead to the cluster's anchor %s; it ended at %s", anchor, had)
 	if l.begun {
-		detail = fmt.Sprintf("begun anew after the cluster's anchor %s: the previous log was not here", anchor)
+		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here", begunAnew, anchor)
 	}
 	l.rotate(detail)
 	l.mu.Unlock()
@@ -476,8 +522,20 @@ func (l *Log) Close() error {
 // coalescer lets concurrent callers share one run of a function.
 type coalescer struct {
 	run  sync.Mutex // held during a run
-	mu   sync.Mutex // guards next
+	mu   sync.Mutex // guards next and began
 	next *round
+	// began is the start of the current run; zero between runs.
+	began time.Time
+}
+
+// running returns how long the current run has taken so far, or 0.
+func (c *coalescer) running() time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.began.IsZero() {
+		return 0
+	}
+	return time.Since(c.began)
 }
 
 type round struct {
@@ -500,9 +558,12 @@ func (c *coalescer) do(f func() error) error {
 	c.run.Lock() // while this waits, other callers join r
 	defer c.run.Unlock()
 	c.mu.Lock()
-	c.next = nil
+	c.next, c.began = nil, time.Now()
 	c.mu.Unlock()
 	r.err = f()
+	c.mu.Lock()
+	c.began = time.Time{}
+	c.mu.Unlock()
 	close(r.done)
 	return r.err
 }

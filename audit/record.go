@@ -14,6 +14,8 @@ const (
 	PhaseDecision = "decision" // a read or a refusal, which has only one record
 	PhaseIntent   = "intent"   // recorded before a change is proposed
 	PhaseOutcome  = "outcome"  // result of the change, with its Raft index
+	// PhasePending says that the caller was told "unknown". The outcome follows when the peer knows it.
+	PhasePending = "pending"
 	// PhaseSeries marks a refusal that opens a series. The caller's next refusals get no records. One
 	// record of PhaseCounted ends the series, with the same Request and the Count of all. If it is
 	// missing, the series is still open, or a crash lost the count.
@@ -26,6 +28,8 @@ const (
 	Allow  = "allow"
 	Deny   = "deny"   // this caller may not do it
 	Refuse = "refuse" // not for lack of rights: the peer is sealed or not ready, or the request is invalid
+	// Unknown means that the change may have been made. Refuse is never recorded for such a change.
+	Unknown = "unknown"
 )
 
 // Operations of the log itself.
@@ -46,7 +50,9 @@ type Record struct {
 	Op      string    `json:"op"`                // "secret.get", "policy.put", …
 	Phase   string    `json:"phase,omitempty"`
 	// "hmac:…", or clear if configured; absent while sealed.
-	Path     string `json:"path,omitempty"`
+	Path string `json:"path,omitempty"`
+	// Name is the encrypted path of a secret, beside a hashed Path. A search decrypts it.
+	Name     string `json:"name,omitempty"`
 	Decision string `json:"decision,omitempty"`
 	By       string `json:"by,omitempty"`      // role or hashed policy that allowed it
 	Result   string `json:"result,omitempty"`  // outcome: "ok" or an error code
@@ -60,6 +66,9 @@ type Record struct {
 	Format int    `json:"format,omitempty"` // only in the first record of a file
 	Prev   string `json:"prev"`             // hex SHA-256 of the previous line, without its newline
 }
+
+// IsSeries reports whether r opens or ends a series.
+func (r *Record) IsSeries() bool { return r.Phase == PhaseSeries || r.Phase == PhaseCounted }
 
 // Anchor is a point of a chain: the number of records, and the hash of the last one.
 type Anchor struct {

@@ -13,12 +13,15 @@ type Unfinished struct {
 	Outcomes int
 }
 
-// changeTime is an upper bound on the time from the first intent of a change to its last outcome.
-const changeTime = time.Minute
+// Bounds of the search for unfinished changes. A change stays unfinished while its peer has no quorum,
+// and such a peer records little. So the search goes back by a week, or by one full file.
+const (
+	lookBackTime  = 7 * 24 * time.Hour
+	lookBackBytes = DefaultFileBytes
+)
 
-// FindUnfinished returns the changes with a write id that the first count records of the log in dir
-// leave unfinished. It reads only the last files, as many as a change can touch. The log may be in
-// use.
+// FindUnfinished returns the changes that the first count records of the log in dir leave unfinished.
+// It reads only the last files. The log may be in use.
 func FindUnfinished(dir string, count uint64) ([]Unfinished, error) {
 	files, err := list(dir)
 	if err != nil || len(files) == 0 {
@@ -26,15 +29,22 @@ func FindUnfinished(dir string, count uint64) ([]Unfinished, error) {
 	}
 	from := len(files) - 1
 	last, err := firstRecord(files[from])
-	for err == nil && from > 0 {
-		from--
-		var r Record
-		if r, err = firstRecord(files[from]); last.Time.Sub(r.Time) > changeTime {
-			break
-		}
-	}
 	if err != nil {
 		return nil, err
+	}
+	for size := int64(0); from > 0 && size < lookBackBytes; {
+		from--
+		r, err := firstRecord(files[from])
+		if err != nil {
+			return nil, err
+		}
+		info, err := os.Stat(files[from])
+		if err != nil {
+			return nil, err
+		}
+		if size += info.Size(); last.Time.Sub(r.Time) > lookBackTime {
+			break
+		}
 	}
 	open := map[string]*Unfinished{}
 	for _, path := range files[from:] {
@@ -62,15 +72,20 @@ func follow(path string, count uint64, open map[string]*Unfinished) error {
 		if !whole || json.Unmarshal(line, &r) != nil || r.Seq > count {
 			return false
 		}
-		u := open[r.Request]
+		// Changes without a write id have one object each. Those of the peer itself share request ids.
+		key := r.Request
+		if r.Write == "" && open[key] == nil {
+			key += " " + r.Op
+		}
+		u := open[key]
 		switch {
 		case r.Phase == PhaseIntent && u != nil:
 			u.Intents = append(u.Intents, r)
-		case r.Phase == PhaseIntent && r.Write != "":
-			open[r.Request] = &Unfinished{Intents: []Record{r}}
+		case r.Phase == PhaseIntent:
+			open[key] = &Unfinished{Intents: []Record{r}}
 		case r.Phase == PhaseOutcome && u != nil:
 			if u.Outcomes++; u.Outcomes == len(u.Intents) {
-				delete(open, r.Request)
+				delete(open, key)
 			}
 		}
 		return true

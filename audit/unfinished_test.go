@@ -42,7 +42,9 @@ func TestUnfinishedChanges(t *testing.T) {
 			{"b", audit.PhaseIntent, "1", "b:0/1"},
 			{"a", audit.PhaseIntent, "2", "b:0/1 a:0/1"},
 			{"b", audit.PhaseIntent, "", "b:0/2 a:0/1"},
-			{"no write id", audit.PhaseIntent, "", "b:0/2 a:0/1"},
+			{"no write id", audit.PhaseIntent, "", "b:0/2 a:0/1 no write id:0/1"},
+			{"no write id", audit.PhaseOutcome, "", "b:0/2 a:0/1"},
+			{"a", audit.PhasePending, "", "b:0/2 a:0/1"},
 			{"no intent", audit.PhaseOutcome, "3", "b:0/2 a:0/1"},
 			{"a", "", "", "b:0/2 a:0/1"},
 			{"b", audit.PhaseOutcome, "", "b:1/2 a:0/1"},
@@ -67,7 +69,7 @@ func TestUnfinishedChanges(t *testing.T) {
 	}
 }
 
-// The search begins with the last file that was opened more than a minute before the newest one.
+// The search begins with the last file that was opened more than a week before the newest one.
 func TestUnfinishedChangesAreRecent(t *testing.T) {
 	t.Parallel()
 	dir, now := t.TempDir(), time.Now()
@@ -77,7 +79,7 @@ func TestUnfinishedChangesAreRecent(t *testing.T) {
 	}
 	defer log.Close()
 	for _, request := range []string{"a", "b", "c", "d"} {
-		now = now.Add(time.Minute)
+		now = now.Add(7 * 24 * time.Hour)
 		if err := log.Append(audit.Record{Request: request, Phase: audit.PhaseIntent, Write: request}, false); err != nil {
 			t.Fatal(err)
 		}
@@ -125,7 +127,7 @@ func TestFailedReadIsAnError(t *testing.T) {
 		}
 		errs := map[string]error{}
 		_, errs["FindUnfinished"] = audit.FindUnfinished(dir, 3)
-		_, errs["Find"] = audit.Find(t.Context(), dir, audit.Query{After: 2})
+		_, errs["Find"] = audit.Find(t.Context(), dir, audit.Query{})
 		_, errs["Verify"] = audit.Verify(dir, nil)
 		for reader, err := range errs {
 			if !errors.Is(err, syscall.EISDIR) {

@@ -79,7 +79,9 @@ func VerifyAudit(ctx context.Context, r Reading, peer string) (logs []ArchivedLo
 }
 
 func archivedPart(ctx context.Context, r Reading, c snapshot.Cipher, i snapshot.Item) audit.Part {
-	return audit.Part{Name: i.Name, Incarnation: i.Incarnation, First: i.First, Last: i.Last, Read: func(read func(io.Reader) error) error {
+	p := audit.Part{Name: i.Name, Peer: i.Peer, Stored: i.Modified, Incarnation: i.Incarnation,
+		First: i.First, Last: i.Last}
+	p.Read = func(read func(io.Reader) error) error {
 		if r.Progress != nil {
 			r.Progress(i)
 		}
@@ -91,5 +93,6 @@ func archivedPart(ctx context.Context, r Reading, c snapshot.Cipher, i snapshot.
 			return fmt.Errorf("%w: %w", audit.ErrMissing, err)
 		}
 		return err
-	}}
+	}
+	return p
 }

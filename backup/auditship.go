@@ -23,12 +23,18 @@ const (
 )
 
 // runShipAudit copies the closed files of this peer's audit log into the archive, while this peer
-// has keys. Audit logging does not depend on it, and it deletes no file.
+// has keys. It closes the current file once in Config.AuditEvery, unless older files still wait. Audit
+// logging does not depend on it, and it deletes no file.
 func (b *Backup) runShipAudit() {
 	s := &auditShipper{b: b}
+	rotated := time.Now()
 	for wait := auditShipEvery; pause.For(b.life, wait); {
 		if b.door.Sealed() {
 			continue
+		}
+		if s.waiting == 0 && time.Since(rotated) >= b.cfg.AuditEvery {
+			rotated = time.Now()
+			_ = b.cfg.RotateAudit() // the status of the audit log shows its errors
 		}
 		err := s.ship(b.life)
 		// Losing the keys in the meantime is not an error.

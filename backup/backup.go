@@ -65,6 +65,9 @@ type Config struct {
 	Quorum   int    // number of stores that must have what is archived; 0 means a majority
 	Spool    string // directory for encrypted temporary files
 	AuditDir string
+	// RotateAudit closes the current audit file if it has records. It is called once in AuditEvery.
+	RotateAudit func() error
+	AuditEvery  time.Duration
 	// Rehearsal forbids writes to the archive even if the incarnation is not that of a rehearsal.
 	Rehearsal bool
 	// SnapshotEvery is the time between two snapshots. A setting of the cluster overrides it.
@@ -108,6 +111,7 @@ type Backup struct {
 	several  several    // the stores of the archive, if it has more than one
 
 	superseded atomic.Pointer[supersession] // nil unless the last check found a higher incarnation
+	auditList  auditList                    // archived audit files, for searches
 }
 
 // New returns a Backup. All work ends with life.

@@ -27,11 +27,13 @@ func auditCommand() *cli.Command {
 			}, shareFlags()...),
 			Action: verifyAudit},
 		{Name: "search", Usage: "find who asked for a secret, or what an identity did, in the logs of all peers (role auditor or superuser)",
-			Description: "Names of secrets are hashed in the logs: --path finds a name that you know. With --format json\neach record is one line. Exit status 2 says that a part of the logs could not be searched.",
+			Description: "The archive is searched for what the peers lack. Superusers see the names of secrets, and so do\n" +
+				"auditors with the right list on spike/system/secret. With --format json each record is one line.\n" +
+				"Exit status 2 says that a part of the period could not be searched.",
 			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "path", Usage: "`PATH` of a secret"},
+				&cli.StringFlag{Name: "path", Usage: "`PATH` of a secret, or of a folder above secrets"},
 				&cli.StringFlag{Name: "identity", Usage: "`SPIFFE-ID` of the caller"},
-				&cli.StringFlag{Name: "since", Usage: "`TIME`, 2006-01-02T15:04:05Z, or how long ago, 24h"},
+				&cli.StringFlag{Name: "since", Usage: "`TIME`, 2006-01-02T15:04:05Z, or how long ago, 24h or 7d"},
 				&cli.StringFlag{Name: "until", Usage: "`TIME`, written likewise (default: now)"},
 			},
 			Action: over(connectForever, searchAudit)},
@@ -186,7 +188,7 @@ func verifyAuditArchive(c *cli.Context) error {
 		if peer != "" {
 			what = fmt.Sprintf("no audit log of the peer %q", peer)
 		}
-		return remote(hinted{fmt.Errorf("the archive holds %s", what), "a file of the log goes there once it is full (audit-file-bytes) and closed, while its peer is unsealed: 'spikectl status'"})
+		return remote(hinted{fmt.Errorf("the archive holds %s", what), "a file of the log goes there within a minute (audit-archive-every), while its peer is unsealed: 'spikectl status'"})
 	}
 	if dir != "" {
 		row := &document.Peers[0]

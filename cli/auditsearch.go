@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
+	"strconv"
 	"strings"
 	"time"
 
@@ -10,6 +12,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/audit"
+	"github.com/spike-ha/spike-ha/secret"
 )
 
 // searchAudit prints the records page by page, so that any number of them fits into memory.
@@ -23,6 +26,8 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	switch {
 	case q.Path == "" && q.Identity == "":
 		return usage("name --path, --identity, or both")
+	case strings.HasSuffix(q.Path, "*"):
+		return usage("--path takes no pattern: name a folder, such as tenants/acme/, to find all secrets below it")
 	case c.String("since") == "":
 		return usage("--since is missing; a search of whole logs may take long")
 	}
@@ -39,6 +44,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 		return err
 	}
 	var gaps []client.AuditGap
+	hidden := false
 	for {
 		page, err := cl.SearchAudit(ctx, q)
 		if err != nil {
@@ -48,11 +54,16 @@ func searchAudit(c *cli.Context, dial dialer) error {
 			if err := printRecord(c, r); err != nil {
 				return local(err)
 			}
+			hidden = hidden || page.NamesHidden && q.Path == "" && r.Name == "" && strings.HasPrefix(r.Op, "secret.")
 		}
 		gaps = append(gaps, page.Gaps...)
-		if q.Next = page.Next; len(q.Next) == 0 {
+		if q.Next = page.Next; q.Next == "" {
 			break
 		}
+	}
+	if hidden {
+		fmt.Fprintln(c.App.ErrWriter, "names of secrets are not shown: that takes an unsealed peer, "+
+			"and the role superuser or the right list on spike/system/secret")
 	}
 	for _, g := range gaps {
 		fmt.Fprintln(c.App.ErrWriter, "NOT SEARCHED", gapText(g))
@@ -62,12 +73,19 @@ func searchAudit(c *cli.Context, dial dialer) error {
 
 // moment reads a time, or how long before now it was.
 func moment(flag, text string, now time.Time) (time.Time, error) {
-	if ago, err := time.ParseDuration(text); err == nil && ago >= 0 {
-		return now.Add(-ago), nil
+	ago, days := text, uint64(0)
+	if number, rest, ok := strings.Cut(text, "d"); ok {
+		if n, err := strconv.ParseUint(number, 10, 16); err == nil {
+			ago, days = cmp.Or(rest, "0"), n
+		}
+	}
+	if d, err := time.ParseDuration(ago); err == nil && d >= 0 {
+		return now.Add(-d).Add(-time.Duration(days) * 24 * time.Hour), nil
 	}
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil {
-		return at, usage("--%s %q is neither a time such as 2006-01-02T15:04:05Z nor a duration such as 24h", flag, text)
+		return at, usage("--%s %q is neither a time such as 2006-01-02T15:04:05Z nor a duration such as 24h or 7d",
+			flag, text)
 	}
 	return at, nil
 }
@@ -85,34 +103,65 @@ func printRecord(c *cli.Context, r client.AuditRecord) error {
 		return printYAML(c.App.Writer, r)
 	}
 	did := r.Op
-	if r.Phase == audit.PhaseIntent || r.Phase == audit.PhaseOutcome {
+	if r.Phase == audit.PhaseIntent || r.Phase == audit.PhasePending || r.Phase == audit.PhaseOutcome {
 		did += " " + r.Phase
 	}
 	parts := []string{shortTime(r.Time), r.Peer, r.Caller, did, strings.TrimSpace(r.Decision + " " + r.Result)}
+	if r.Name != "" {
+		parts = append(parts, printable(r.Name))
+	}
 	if r.Version > 0 {
 		parts = append(parts, fmt.Sprintf("version %d", r.Version))
 	}
 	switch r.Phase {
 	case audit.PhaseSeries:
-		parts = append(parts, "and further refused requests, which are only counted: of any path")
+		parts = append(parts, "and further such requests, which are only counted: of any path")
 	case audit.PhaseCounted:
 		parts = append(parts, fmt.Sprintf("%d requests, since the record of request %s", r.Count, r.Request))
 	}
 	if r.Detail != "" {
-		parts = append(parts, r.Detail)
+		parts = append(parts, printable(r.Detail))
 	}
 	_, err := fmt.Fprintln(c.App.Writer, strings.Join(parts, "  "))
 	return err
 }
 
-func gapText(g client.AuditGap) string {
-	switch g.Reason {
-	case client.GapSilent:
-		return fmt.Sprintf("%s from record %d on: it does not answer; search again when it does", g.Peer, g.First)
-	case client.GapRemoved:
-		return fmt.Sprintf("%s to record %d: it is no member any more; its log is in its data directory, and closed files are in the archive, if there is one", g.Peer, g.Last)
-	case client.GapMoved:
-		return fmt.Sprintf("%s records %d to %d: these files are not in its directory any more; the archive has them, if there is one", g.Peer, g.First, g.Last)
+// printable quotes a text that could forge lines or control the terminal. Callers choose names, even
+// callers without rights.
+func printable(text string) string {
+	if secret.Printable(text) {
+		return text
 	}
-	return fmt.Sprintf("%s, a part of records %d to %d: it is damaged; 'spikectl audit verify DIRECTORY' says where", g.Peer, g.First, g.Last)
+	return strconv.Quote(text)
+}
+
+// gapReasons has the text for each reason of a gap.
+var gapReasons = map[string]string{
+	client.GapSilent:      "it does not answer; search again when it does",
+	client.GapRemoved:     "it is no member any more, and these records are only in its data directory",
+	client.GapMoved:       "its directory and the archive lack these files; put them back, and search again",
+	client.GapLost:        "its log was cut or lost, and the archive lacks what it recorded last",
+	client.GapDamaged:     "it is damaged; 'spikectl audit verify DIRECTORY' says where",
+	client.GapArchive:     "the archive could not be read; search again, at a peer that is unsealed",
+	client.GapUnconfirmed: "it has not compared its log with the cluster's anchor yet; search again when it serves",
+	client.GapRestored:    "the cluster was restored, and of earlier logs only the archived files were searched",
+	client.GapName:        "the name in this record could not be decrypted; search again",
+}
+
+func gapText(g client.AuditGap) string {
+	from, until := "the beginning", "now"
+	if !g.From.IsZero() {
+		from = shortTime(g.From)
+	}
+	if !g.Until.IsZero() {
+		until = shortTime(g.Until)
+	}
+	text := fmt.Sprintf("%s from %s until %s", cmp.Or(g.Peer, "all peers"), from, until)
+	switch {
+	case g.Last > 0:
+		text += fmt.Sprintf(", records %d to %d", g.First, g.Last)
+	case g.First > 0:
+		text += fmt.Sprintf(", any records from %d on", g.First)
+	}
+	return text + ": " + cmp.Or(gapReasons[g.Reason], g.Reason)
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/spike-ha/spike-ha/audit/forward"
 	"github.com/spike-ha/spike-ha/backup"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
@@ -38,6 +39,14 @@ type Config struct {
 	AuditClearPaths bool
 	// AuditFileBytes is the size at which an audit file is closed.
 	AuditFileBytes int64
+	// AuditReserveBytes is the space that the audit log leaves free on its disk, for Raft. 0 means
+	// automatic: see Node.auditReserve.
+	AuditReserveBytes int64
+	// AuditArchiveEvery is the time after which an audit file with new records is closed and archived.
+	AuditArchiveEvery time.Duration
+	// AuditOutput is where a log collector gets a copy of the audit records: see package audit/forward.
+	// If it is empty, there is no copy.
+	AuditOutput string
 	// Listen is the address of the API.
 	Listen string
 	// SharedAddresses are the networks of load balancers that pass TLS through to Listen, and of
@@ -143,7 +152,7 @@ type Config struct {
 // Default returns the default settings.
 func Default() Config {
 	return Config{
-		ID: "nexus-1", DataDir: "spike-data", AuditFileBytes: 64 << 20,
+		ID: "nexus-1", DataDir: "spike-data", AuditFileBytes: 64 << 20, AuditArchiveEvery: 45 * time.Second,
 		Listen: ":8553", PeerListen: ":8555",
 		KeeperInterval: 5 * time.Minute, MaxVersions: 10, StateLimit: 1 << 30, RetryWindow: 1 << 18,
 		TrustRoot: "spike.ist", SVIDTimeout: 30 * time.Second, LogLevel: "info", DrainGrace: 5 * time.Second, MinVoters: 3,
@@ -165,6 +174,17 @@ func (c *Config) Validate() error {
 	}
 	if c.DataDir == "" {
 		return c.wrong("data-dir", "a peer needs a directory of its own")
+	}
+	if c.AuditReserveBytes < 0 {
+		return c.wrong("audit-reserve-bytes", "it is negative")
+	}
+	if c.AuditArchiveEvery < time.Second {
+		return c.wrong("audit-archive-every", "it is shorter than 1s")
+	}
+	if c.AuditOutput != "" {
+		if _, err := forward.Parse(c.AuditOutput); err != nil {
+			return c.wrong("audit-output", "%w", err)
+		}
 	}
 	if c.MaxVersions < 1 || c.MaxVersions > 1000 {
 		return c.wrong("max-versions", "it is not between 1 and 1000")

@@ -107,7 +107,9 @@ func (n *Node) drainHere(ctx context.Context, call drainCall) (done struct{}, er
 // Those that have applied most come first.
 func (n *Node) servingPeers() []client.PeerStatus {
 	members := slices.DeleteFunc(n.cluster.Status().Members, func(m cluster.Member) bool { return m.ID == n.cfg.ID })
-	list := slices.DeleteFunc(n.askPeers(members), func(p client.PeerStatus) bool { return !p.Reachable || p.Sealed || p.Draining })
+	list := slices.DeleteFunc(n.askPeers(members), func(p client.PeerStatus) bool {
+		return !p.Reachable || p.Sealed || p.Draining || p.AuditFailed
+	})
 	slices.SortStableFunc(list, func(a, b client.PeerStatus) int { return cmp.Compare(b.AppliedIndex, a.AppliedIndex) })
 	return list
 }

@@ -16,8 +16,7 @@ const (
 	// foundPatience is the number of attempts to found a cluster that require every member's format
 	// level.
 	foundPatience = 10
-	// handAfter is how long a sealed leader waits for its own keys before it hands leadership to a
-	// peer with keys.
+	// handAfter is how long a leader that cannot serve waits before it hands leadership over.
 	handAfter = 3 * time.Second
 )
 
@@ -83,8 +82,8 @@ func (n *Node) found(ctx context.Context, patient bool) error {
 	return err
 }
 
-// runHand hands leadership over if this leader has no keys and another voter has them. A sealed
-// leader replicates well, but cannot serve its own clients.
+// runHand hands leadership to a voter that serves, if this leader has no keys or cannot write its audit
+// log. Such a leader replicates well, but it serves no client and deletes no expired version.
 func (n *Node) runHand() {
 	var since time.Time
 	for pause.For(n.ctx, time.Second) {
@@ -92,7 +91,8 @@ func (n *Node) runHand() {
 			n.custody.Wake() // so that it drops its keys
 		}
 		state := n.replica.View().Seal()
-		if !n.replica.Leads() || !n.seal.Sealed() || state.Sealed || state.Committed == nil {
+		lacksKeys := n.seal.Sealed() && !state.Sealed && state.Committed != nil
+		if !n.replica.Leads() || !lacksKeys && n.audit.Err() == nil {
 			since = time.Time{}
 			continue
 		}

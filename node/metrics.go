@@ -143,6 +143,8 @@ func (m metrics) audit(s monitor.Sink) {
 	s.Gauge("spike_audit_records", "Records in this peer's audit chain.", float64(n.audit.Count()))
 	s.Flag("spike_audit_failed", "1 when the audit log refuses records, and so this peer answers nothing.", n.audit.Err() != nil)
 	s.Counter("spike_audit_failures_total", "Records that could not be written or made durable, each an answer that was not given.", n.audit.Failures())
+	s.Gauge("spike_audit_output_lag_records", "Records that the output for log collectors has not accepted yet.",
+		float64(n.output.Lag()))
 	s.Counter("spike_audit_syncs_total", "Fsyncs of the audit log. Concurrent writes share one.", n.audit.Syncs())
 	s.Counter("spike_audit_anchors_total", "Anchors of this peer's audit chain that the cluster took.", taken)
 	s.Counter("spike_audit_anchor_failures_total", "Anchors that were not taken, and were tried again.", failed)

@@ -27,6 +27,7 @@ import (
 	"github.com/spike-ha/spike-ha/api"
 	"github.com/spike-ha/spike-ha/audit"
 	"github.com/spike-ha/spike-ha/audit/anchor"
+	"github.com/spike-ha/spike-ha/audit/forward"
 	"github.com/spike-ha/spike-ha/audit/outcomes"
 	"github.com/spike-ha/spike-ha/audit/search"
 	"github.com/spike-ha/spike-ha/backup"
@@ -64,6 +65,8 @@ type Node struct {
 	replica *replica.Replica
 	store   *store.Store
 	anchor  *anchor.Anchor
+	tracker *outcomes.Tracker
+	output  *forward.Forwarder // nil without an output for log collectors
 	search  *search.Search
 	custody *custody.Custody
 	backup  *backup.Backup
@@ -110,8 +113,8 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		return nil, err
 	}
 	n.source = links.source
-	if n.audit, err = audit.Open(audit.Config{Dir: cfg.auditDir(), Peer: cfg.ID, FileBytes: cfg.AuditFileBytes,
-		Now: n.clock.Now}); err != nil {
+	n.machine = fsm.New(fsm.Options{})
+	if err := n.openAudit(); err != nil {
 		return nil, err
 	}
 	recorded := n.audit.Count()
@@ -122,7 +125,6 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	for _, k := range clients {
 		n.keepers = append(n.keepers, k)
 	}
-	n.machine = fsm.New(fsm.Options{})
 	n.seal = seal.New(seal.Config{Logger: log.With("part", "seal"), KeeperTimeout: custody.KeeperTimeout, Now: n.clock.Now})
 	if err := n.startCluster(ctx, links); err != nil {
 		return nil, err
@@ -144,7 +146,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	n.machine.Observe(n.custody)
 	n.machine.Observe(n.backup)
 	for _, loop := range []func(){n.custody.Run, n.backup.Run, func() { n.anchor.Run(n.ctx) }, func() { n.accord.Run(n.ctx) },
-		func() { outcomes.Run(n.ctx, n.audit, cfg.auditDir(), recorded, n.replica, log) },
+		func() { n.tracker.Run(n.ctx, cfg.auditDir(), recorded) },
 		func() { n.store.RunExpiry(n.ctx, n.replica.Leads) }, func() { n.store.RunQuotas(n.ctx, n.replica.Leads) }, n.runLead, n.runHand, n.runLevel, n.runDrain, n.runWatch,
 		n.runMemberRecords} {
 		n.loops.Go(loop)
@@ -160,12 +162,13 @@ func (n *Node) makeServices() (err error) {
 	link, long := replicated{n.cluster}, new(turns.Turns)
 	n.clock.Serve(link)
 	n.replica = replica.New(link, n.machine, n.clock.Now)
+	n.tracker = outcomes.New(n.audit, n.replica, n.log)
 	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, Recorder: n.audit, Self: secret.Caller{ID: n.source.ID().String(), Role: secret.RoleNexus},
 		Clock:       n.clock,
+		Outcomes:    n.tracker,
 		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Turns: long, ClearPaths: n.cfg.AuditClearPaths})
 	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
 	n.accord = accord.New(accord.Config{Machine: n.machine, Link: link, Others: standing{n}.Others, Now: n.now, Logger: n.log})
-	n.search = search.New(search.Config{Dir: n.cfg.auditDir(), Link: link, Members: n.memberIDs, Replica: n.replica, Names: replica.Keys{Seal: n.seal}.HashPaths, Turns: new(turns.Turns)})
 
 	spool := filepath.Join(n.cfg.DataDir, "spool")
 	if err := os.RemoveAll(spool); err != nil { // left by a crash
@@ -173,8 +176,12 @@ func (n *Node) makeServices() (err error) {
 	}
 	n.backup = backup.New(n.ctx, backup.Config{ID: n.cfg.ID, Archive: n.cfg.Archive, Quorum: n.cfg.ArchiveQuorum, Spool: spool, AuditDir: n.cfg.auditDir(), SnapshotEvery: n.cfg.ArchiveSnapshotEvery,
 		LogBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Door: n.store, Link: link, Leader: n.leaderArchive,
+		AuditEvery: n.cfg.AuditArchiveEvery, RotateAudit: n.audit.Rotate,
 		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.clock.Now, Logger: n.log,
 		Rehearsal: n.cfg.Rehearsal})
+	n.search = search.New(search.Config{Dir: n.cfg.auditDir(), Link: link, Members: n.memberIDs, Replica: n.replica,
+		Keys: replica.Keys{Seal: n.seal}, Archive: n.backup, Incarnation: n.incarnation,
+		IsReconciled: n.anchor.IsReconciled, Turns: new(turns.Turns)})
 	n.custody, err = custody.New(n.ctx, custody.Config{ID: n.cfg.ID, Dir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Door: n.store, Members: standing{n}, Link: link, Turns: long,
 		Incarnation: n.incarnation, Barred: n.barred, BeforeOpening: n.anchor.Reconcile, MayInitialise: n.backup.MayInitialise,
 		KeeperInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, AgreedTime: n.clock.Agreed,
@@ -342,6 +349,9 @@ func (n *Node) Stop(ctx context.Context) error {
 	}
 	if n.audit != nil {
 		add(n.audit.Close())
+	}
+	if n.output != nil {
+		n.output.Close()
 	}
 	if n.store != nil {
 		n.store.Close()

@@ -45,6 +45,14 @@ var Settings = []Setting{
 	{"audit-dir", []string{"SPIKE_NEXUS_AUDIT_DIR"}, "directory of the audit log (default: audit in the data directory)", func(c *Config) any { return &c.AuditDir }},
 	{"audit-clear-paths", []string{"SPIKE_NEXUS_AUDIT_CLEAR_PATHS"}, "write paths into audit records unhashed", func(c *Config) any { return &c.AuditClearPaths }},
 	{"audit-file-bytes", []string{"SPIKE_NEXUS_AUDIT_FILE_BYTES"}, "size at which an audit file is closed", func(c *Config) any { return &c.AuditFileBytes }},
+	{"audit-reserve-bytes", []string{"SPIKE_NEXUS_AUDIT_RESERVE_BYTES"},
+		"disk space that the audit log leaves free for Raft; 0 means 128 MiB and twice the state, on a shared disk",
+		func(c *Config) any { return &c.AuditReserveBytes }},
+	{"audit-archive-every", []string{"SPIKE_NEXUS_AUDIT_ARCHIVE_EVERY"},
+		"time after which new audit records go to the archive", func(c *Config) any { return &c.AuditArchiveEvery }},
+	{"audit-output", []string{"SPIKE_NEXUS_AUDIT_OUTPUT"},
+		"copy of the audit records for a log collector: stdout, syslog, syslog+tcp://HOST:PORT or syslog+udp://HOST:PORT",
+		func(c *Config) any { return &c.AuditOutput }},
 	{"max-versions", []string{"SPIKE_NEXUS_MAX_SECRET_VERSIONS"}, "versions that a new secret keeps (read when the cluster is founded)", func(c *Config) any { return &c.MaxVersions }},
 	{"wire-recovery", []string{"SPIKE_NEXUS_WIRE_RECOVERY"}, "allow plaintext recovery shares on the SPIKE wire (read when the cluster is founded)", func(c *Config) any { return &c.WireRecovery }},
 	{"state-limit", []string{"SPIKE_NEXUS_STATE_LIMIT"}, "bound of the replicated state in bytes (read when the cluster is founded)", func(c *Config) any { return &c.StateLimit }},
@@ -101,6 +109,7 @@ var examples = map[string]string{
 	"keepers":   "k1=https://k1.example.org:8554,k2=https://k2.example.org:8554,k3=https://k3.example.org:8554",
 	"audit-dir": "/var/log/spike", "endpoint-socket": "unix:///run/spire/agent/api.sock", "backend-store": "raft",
 	"trust-root-nexus": "spike.ist", "trust-root-keeper": "spike.ist", "trust-root-pilot": "spike.ist", "trust-root-bootstrap": "spike.ist", "trust-root-lite": "spike.ist",
+	"audit-output":    "stdout",
 	"dead-peer-after": "24h", "key-max-age": "2160h", "archive": "s3://bucket/prefix",
 }
 

@@ -92,7 +92,7 @@ func (n *Node) Status(ctx context.Context) client.Status {
 			voters++
 			if p.Reachable && p.State != string(cluster.Forming) && p.State != string(cluster.Stopped) && p.State != string(cluster.Removed) {
 				alive++
-				if !p.Sealed {
+				if !p.Sealed && !p.AuditFailed {
 					serving++
 				}
 			}
@@ -164,8 +164,9 @@ func (n *Node) ownStatus() client.PeerStatus {
 	if status.Problem != nil {
 		reason = status.Problem.Error()
 	}
-	if err := n.audit.Err(); err != nil {
-		fault = err.Error()
+	auditErr := n.audit.Err()
+	if auditErr != nil {
+		fault = auditErr.Error()
 	}
 	inUse := ""
 	if set, ok := n.seal.ShareSetInUse(); ok {
@@ -191,7 +192,8 @@ func (n *Node) ownStatus() client.PeerStatus {
 	return client.PeerStatus{ID: n.cfg.ID, Alarms: alarms, Reachable: true, State: string(status.State), Sealed: n.store.Sealed(), Draining: draining, Reason: reason,
 		Term: status.Term, CommitIndex: status.CommitCommand, AppliedIndex: view.Index(), Lag: status.Lag, LastContact: max(status.LastContact.Seconds(), -1), LastTerm: status.LastTerm, LastIndex: status.LastIndex,
 		DataHash: hex.EncodeToString(data[:]), StateHash: hex.EncodeToString(all[:]),
-		AuditCount: n.audit.Count(), AuditFault: fault, SVIDExpiry: n.source.Expiry(), Version: version.Release, Level: fsm.Level, Damaged: n.store.Damaged(), ShareSet: inUse, Keepers: n.custody.KeeperNames(), Archive: n.backup.Status()}
+		AuditFailed: auditErr != nil,
+		AuditCount:  n.audit.Count(), AuditFault: fault, SVIDExpiry: n.source.Expiry(), Version: version.Release, Level: fsm.Level, Damaged: n.store.Damaged(), ShareSet: inUse, Keepers: n.custody.KeeperNames(), Archive: n.backup.Status()}
 }
 
 // unsafeIdentity reports whether the identity of this peer is from the development authority, outside of

@@ -23,8 +23,8 @@ const (
 	// maxCiphers bounds the cache of derived keys for decryption. Each entry takes about 1 KiB.
 	// There is one for each combination of epoch and start of a peer.
 	maxCiphers = 2048
-	// maxHashes bounds the cache of HashPath, and maxHashed the size of the names in it. So it takes at
-	// most 10 MiB, whatever callers ask for.
+	// maxHashes bounds the caches of HashPath and EncryptName, and maxHashed their names. So they take at
+	// most 32 MiB, whatever callers ask for.
 	maxHashes, maxHashed = 1 << 14, 512
 )
 
@@ -68,6 +68,7 @@ type keys struct {
 
 	ciphers *cache[cipherKey, cipher.AEAD] // derived keys that have opened something
 	hashes  *cache[string, string]         // results of HashPath by name; both were allocated within erase.Do
+	names   *cache[string, string]         // results of EncryptName by name, likewise
 }
 
 type cipherKey struct {
@@ -109,6 +110,7 @@ func newKeys(root *locked.Buffer, st State, limit uint64) (*keys, error) {
 		root: root, limit: limit,
 		epochs: make(map[epochID]*epoch), current: make(map[Purpose]*epoch),
 		macs: make(map[macKey]*macs), ciphers: newCache[cipherKey, cipher.AEAD](maxCiphers), hashes: newCache[string, string](maxHashes),
+		names: newCache[string, string](maxHashes),
 	}
 	k.refs.Store(1)
 	k.generation.Store(st.Generation)
@@ -195,7 +197,7 @@ func (k *keys) release() {
 	k.secret.Destroy()
 	k.proofs.keys.Destroy()
 	k.writer.Store(nil)
-	k.macs, k.ciphers, k.hashes = nil, nil, nil
+	k.macs, k.ciphers, k.hashes, k.names = nil, nil, nil, nil
 	erase.Soon() // ciphers, MACs and names are on the heap
 }
 

@@ -16,7 +16,7 @@ const (
 	Path      Purpose = "path"       // names, and the tokens that stand for them
 	Archive   Purpose = "archive"    // snapshots and log segments in buckets
 	Cipher    Purpose = "cipher"     // records of the cipher API
-	AuditPath Purpose = "audit-path" // hashed paths in audit records
+	AuditPath Purpose = "audit-path" // hashed and encrypted paths in audit records
 	TokenMAC  Purpose = "token-mac"  // request fingerprints
 )
 

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,6 +24,7 @@ type act struct {
 	on     secret.Path
 	want   secret.Permission
 	role   secret.Role // if set, only this role may do it, and no policy can grant it
+	detail string      // more for the intent; it has no names of secrets, and a bounded length
 }
 
 // allowed returns the role or policy that lets caller do a, or "" if none does.
@@ -204,7 +206,8 @@ type writing struct {
 	now      *fsmpb.Current // values newer than p, from a rejection
 	by       []string       // roles or policies that allowed each act, when the caller was last allowed all; nil before
 	denied   int            // index of the act that the caller was denied
-	intended bool           // the intent is in the audit log
+	intents  int            // number of acts whose intent is in the audit log
+	finished bool           // their outcomes are in the audit log
 	unknown  bool           // an attempt may have taken effect
 }
 
@@ -242,7 +245,7 @@ func (w *writing) run(ctx context.Context) (*fsmpb.Result, error) {
 // durable, and package outcomes completes the log after a power loss.
 func (w *writing) made(result *fsmpb.Result) error {
 	w.unknown = true // until the record is written, the outcome must be reported as unknown
-	return w.recordEach(false, func(i int, a act) audit.Record {
+	return w.recordOutcomes(false, func(i int) audit.Record {
 		r := audit.Record{Phase: audit.PhaseOutcome, Decision: audit.Allow, Result: "ok", Index: result.Index}
 		if i < len(result.Operations) { // a policy has no versions
 			r.Version = result.Operations[i].Version
@@ -327,33 +330,54 @@ func (w *writing) authorise(ctx context.Context) ([]string, error) {
 	}
 }
 
-// intend records the intent, once.
-func (w *writing) intend() error {
-	if w.intended {
-		return nil
-	}
-	err := w.recordEach(true, func(i int, _ act) audit.Record {
-		r := audit.Record{Phase: audit.PhaseIntent, Decision: audit.Allow, By: w.by[i], Index: w.p.view.Index()}
-		if i == 0 {
-			r.Write = outcomes.Text(w.id)
-		}
-		return r
-	})
-	w.intended = err == nil
-	return err
-}
-
-// recordEach writes one record for each act. All records are in one chain, so the fsync of the
+// intend records the intent of each act, once. All records are in one chain, so the fsync of the
 // last makes all of them durable.
-func (w *writing) recordEach(durable bool, record func(int, act) audit.Record) error {
-	for i, a := range w.c.acts {
-		r := record(i, a)
-		r.Op, r.Path = a.op, a.object
-		if err := w.store.record(w.r, r, durable && i == len(w.c.acts)-1); err != nil {
+func (w *writing) intend() error {
+	for w.intents < len(w.c.acts) {
+		err := w.store.record(w.r, w.intent(w.intents), w.intents == len(w.c.acts)-1)
+		if isOnRecord(err) {
+			w.intents++
+		}
+		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// intent returns the record of the intent of one act.
+func (w *writing) intent(i int) audit.Record {
+	a := w.c.acts[i]
+	r := audit.Record{Op: a.op, Path: a.object, Detail: a.detail, Phase: audit.PhaseIntent, Decision: audit.Allow,
+		By: w.by[i], Index: w.p.view.Index()}
+	if i == 0 {
+		r.Write = outcomes.Text(w.id)
+	}
+	return r
+}
+
+// recordOutcomes writes one record for each intent. It continues after an error, because the log keeps
+// outcomes until its disk accepts them.
+func (w *writing) recordOutcomes(durable bool, record func(act int) audit.Record) (err error) {
+	w.finished = true
+	for i, a := range w.c.acts[:w.intents] {
+		r := record(i)
+		r.Op, r.Path = a.op, a.object
+		err = cmp.Or(err, w.store.record(w.r, r, durable && i == w.intents-1))
+	}
+	return err
+}
+
+// track leaves the outcome of the change to Config.Outcomes.
+func (w *writing) track() {
+	if w.store.cfg.Outcomes == nil {
+		return
+	}
+	var u audit.Unfinished
+	for i := range w.intents {
+		u.Intents = append(u.Intents, w.store.about(w.r, w.intent(i)))
+	}
+	w.store.cfg.Outcomes.Track(u)
 }
 
 var errDenied = errors.New("denied")
@@ -416,12 +440,19 @@ func (w *writing) fail(err error) error {
 // recordFailure records why the change was not made, or that its outcome is unknown. Without an
 // intent, one record stands for all acts: a request that changes nothing must not fill the log.
 func (w *writing) recordFailure(err error) error {
-	if w.intended {
-		return w.recordEach(true, func(int, act) audit.Record {
-			return audit.Record{Phase: audit.PhaseOutcome, Decision: audit.Refuse, Result: string(secret.CodeOf(err))}
-		})
+	decision, result := failure(err)
+	switch {
+	case w.finished:
+		return nil
+	case w.intents > 0:
+		r := audit.Record{Phase: audit.PhaseOutcome, Decision: decision, Result: result}
+		if decision == audit.Unknown {
+			r.Phase = audit.PhasePending
+			defer w.track()
+		}
+		return w.recordOutcomes(true, func(int) audit.Record { return r })
 	}
-	a, at := audit.Record{Op: w.c.op, Decision: audit.Refuse, Result: string(secret.CodeOf(err))}, -1
+	a, at := audit.Record{Op: w.c.op, Decision: decision, Result: result}, -1
 	if errors.Is(err, errDenied) {
 		a.Decision, a.Result, a.Index, at = audit.Deny, "", w.p.view.Index(), w.denied
 	} else if e := (*secret.Error)(nil); errors.As(err, &e) {
@@ -442,7 +473,7 @@ func (w *writing) recordFailure(err error) error {
 // denial returns errDenied in the form that the caller sees.
 func (w *writing) denial() *secret.Error {
 	e := denied()
-	if w.intended {
+	if w.intents > 0 {
 		e.Message = "this identity may not do that any more; a policy changed meanwhile"
 	}
 	e.Cause = errDenied

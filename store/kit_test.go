@@ -233,6 +233,13 @@ func (k *fakeKeys) HashPath(path string) (string, error) {
 	return fmt.Sprintf("hmac:%x", sha256.Sum256([]byte(path)))[:16], k.check()
 }
 
+func (k *fakeKeys) EncryptName(path string) (string, error) {
+	if err := k.check(); err != nil {
+		return "", err
+	}
+	return fmt.Sprintf("%x", path), nil
+}
+
 func (k *fakeKeys) Fingerprint(parts ...[]byte) ([]byte, error) {
 	sum := sha256.Sum256(bytes.Join(parts, []byte{0}))
 	return sum[:], k.check()

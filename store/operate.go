@@ -3,8 +3,10 @@ package store
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/spike-ha/spike-ha/audit"
+	"github.com/spike-ha/spike-ha/policy"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -23,10 +25,13 @@ func (s *Store) Ask(r Request, a Act) error { return s.permit(r, a, audit.PhaseD
 // Operate runs do, which changes the cluster. It records the intent first and the outcome
 // afterwards. do may add details of the outcome to a.Detail.
 func (s *Store) Operate(r Request, a *Act, do func() error) error {
-	if err := s.permit(r, *a, audit.PhaseIntent); err != nil {
+	err := s.permit(r, *a, audit.PhaseIntent)
+	if !isOnRecord(err) || !slices.Contains(a.Roles, r.Caller.Role) {
 		return err
 	}
-	err := r.outdated()
+	if err == nil {
+		err = r.outdated()
+	}
 	if err == nil {
 		err = do()
 	}
@@ -46,10 +51,14 @@ func (s *Store) permit(r Request, a Act, phase string) error {
 func (s *Store) OfOwnAccord(id, op, by, detail string, act func() error) error {
 	r := Request{ID: id, Caller: s.cfg.Self}
 	a := audit.Record{Op: op, Phase: audit.PhaseIntent, Decision: audit.Allow, By: by, Detail: detail, Index: s.Index()}
-	if err := s.record(r, a, true); err != nil {
+	err := s.record(r, a, true)
+	if !isOnRecord(err) {
 		return err
 	}
-	return s.outcome(r, a, act())
+	if err == nil {
+		err = act()
+	}
+	return s.outcome(r, a, err)
 }
 
 // Observed durably records a change that the log committed at index, whichever peer asked for it.
@@ -62,15 +71,28 @@ func (s *Store) Observed(op, detail string, index uint64) error {
 func (s *Store) outcome(r Request, outcome audit.Record, err error) error {
 	outcome.Phase, outcome.Result, outcome.By, outcome.Index = audit.PhaseOutcome, "ok", "", s.Index()
 	if err != nil {
-		outcome.Decision, outcome.Result = audit.Refuse, string(secret.CodeOf(err))
+		outcome.Decision, outcome.Result = failure(err)
 	}
 	if auditErr := s.record(r, outcome, true); auditErr != nil {
-		if err == nil { // the change was made, so the answer must not deny it
+		if outcome.Decision != audit.Refuse { // the change may have been made, so the answer must not deny it
 			return unknownOutcome(auditErr)
 		}
 		return auditErr
 	}
 	return err
+}
+
+// CanListAll reports whether caller may know the names of all secrets, by its role or by a policy. It
+// records nothing: the operation that shows the names has a record. A policy counts only if a quorum
+// confirms it within a second.
+func (s *Store) CanListAll(ctx context.Context, caller secret.Caller) bool {
+	if policy.RoleGrants(caller.Role, secret.SystemSecrets) {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	p, err := s.fresh(ctx)
+	return err == nil && p.policies.Decide(caller, secret.List, secret.SystemSecrets).Allowed
 }
 
 // Sealed reports whether the store is shut: this process has no keys, or does not follow the

@@ -1,8 +1,10 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"strings"
 
 	"github.com/spike-ha/spike-ha/audit"
 	"github.com/spike-ha/spike-ha/fsm"
@@ -119,6 +121,9 @@ type Right struct {
 	By         string // empty for callers that may not read policies
 }
 
+// maxSubject bounds the subject of a check in its audit record. It is the length of the longest SPIFFE id.
+const maxSubject = 2048
+
 // Rights returns what an identity may do with a path. Every caller may ask about itself. Only a caller
 // that may read policies may ask about others.
 func (s *Store) Rights(ctx context.Context, r Request, who secret.Caller, path string) ([]Right, error) {
@@ -131,10 +136,21 @@ func (s *Store) Rights(ctx context.Context, r Request, who secret.Caller, path s
 	}
 	r.saw(p.view.Index())
 	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPolicies)
-	if !reads.Allowed && who.ID != r.Caller.ID {
-		return nil, s.deny(r, op, path, p)
+	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Path: path, Decision: audit.Allow, By: reads.By,
+		Index: p.view.Index()}
+	if who.ID != r.Caller.ID {
+		a.Detail = "subject " + strings.ToValidUTF8(who.ID[:min(len(who.ID), maxSubject)], "")
 	}
-	if err := s.record(r, audit.Record{Op: op, Phase: audit.PhaseDecision, Path: path, Decision: audit.Allow, By: reads.By, Index: p.view.Index()}, false); err != nil {
+	switch {
+	case reads.Allowed:
+		err = s.record(r, a, false)
+	case who.ID == r.Caller.ID: // this needs no right, so it must not fill the log
+		err = s.turnAway(r, a)
+	default:
+		a.Decision = audit.Deny
+		err = cmp.Or(s.turnAway(r, a), error(denied()))
+	}
+	if err != nil {
 		return nil, err
 	}
 	if _, err := secret.ParsePath(path); err != nil && !secret.Path(path).Reserved() {

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"strings"
 
 	"github.com/spike-ha/spike-ha/audit"
@@ -14,8 +15,8 @@ func (s *Store) record(r Request, a audit.Record, durable bool) error {
 	return s.withheld(s.cfg.Recorder.Append(s.about(r, a), durable))
 }
 
-// turnAway records the refusal of a caller that has shown no right so far. After the first ones,
-// such refusals are counted in series.
+// turnAway records the decision about a caller that has shown no right so far. After the first ones,
+// such decisions are counted in series.
 func (s *Store) turnAway(r Request, a audit.Record) error {
 	a.Phase = audit.PhaseDecision
 	return s.withheld(s.denials.Record(s.about(r, a)))
@@ -24,7 +25,11 @@ func (s *Store) turnAway(r Request, a audit.Record) error {
 // about returns a with the caller of r, and with hidden names.
 func (s *Store) about(r Request, a audit.Record) audit.Record {
 	a.Request, a.Caller = r.ID, r.Caller.ID
-	a.Path = s.hidden(a.Path)
+	path := a.Path
+	a.Path = s.hidden(path)
+	if a.Path != path && len(path) <= secret.MaxPathBytes && strings.HasPrefix(a.Op, "secret.") {
+		a.Name, _ = s.cfg.Keys.EncryptName(path) // empty while sealed, like the hash
+	}
 	if name, ok := strings.CutPrefix(a.By, "policy "); ok {
 		a.By = "policy " + s.hidden(name)
 	}
@@ -36,8 +41,22 @@ func (s *Store) withheld(err error) error {
 	if err == nil {
 		return nil
 	}
-	s.cfg.Logger.Error("an answer was withheld because its audit record could not be written", "error", err)
+	if now := s.cfg.Now().Unix(); s.reported.Swap(now) != now { // callers must not fill this log instead
+		s.cfg.Logger.Error("an answer was withheld because its audit record could not be written", "error", err)
+	}
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "the audit log of this peer cannot be written; nothing is answered without it", Cause: err}
+}
+
+// isOnRecord reports whether the audit log has a record, or will have it, after this result of record.
+func isOnRecord(err error) bool { return err == nil || errors.Is(err, audit.ErrDelayed) }
+
+// failure returns the decision and the result of a change that ended with err.
+func failure(err error) (decision, result string) {
+	code := secret.CodeOf(err)
+	if code == secret.CodeUnknown {
+		return audit.Unknown, string(code)
+	}
+	return audit.Refuse, string(code)
 }
 
 func (s *Store) hidden(name string) string {

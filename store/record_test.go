@@ -1,6 +1,8 @@
 package store_test
 
 import (
+	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -77,6 +79,33 @@ func TestUndecidedRequestsAreOnRecord(t *testing.T) {
 		w.wantRecords(n, o.op+" decision refuse unavailable")
 		if a := w.audit.last(); a.Path != o.object {
 			t.Errorf("%+v", a)
+		}
+	}
+}
+
+// Records say whose rights were checked, and which settings were changed.
+func TestDetailsInRecords(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	for _, r := range []struct{ asks, about store.Request }{{su, web}, {web, su}} {
+		_, _ = w.Rights(ctx, r.asks, r.about.Caller, "a")
+		if a := w.audit.last(); a.Detail != "subject "+r.about.Caller.ID {
+			t.Errorf("%+v", a)
+		}
+	}
+	for i := range reflect.TypeFor[store.SettingsChange]().NumField() {
+		var change store.SettingsChange
+		field := reflect.ValueOf(&change).Elem().Field(i)
+		field.Set(reflect.New(field.Type().Elem()))
+		if field.Elem().Kind() == reflect.Uint64 {
+			field.Elem().SetUint(1 << 20)
+		} else if field.Elem().CanUint() {
+			field.Elem().SetUint(5)
+		}
+		n := w.audit.len()
+		_, err := w.PutSettings(ctx, su, change)
+		if a := w.audit.records[n]; err != nil || !strings.HasSuffix(a.Detail, fmt.Sprint("=", field.Elem())) {
+			t.Errorf("setting %d: %+v, %v", i, a, err)
 		}
 	}
 }

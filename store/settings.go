@@ -3,8 +3,11 @@ package store
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"math"
+	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
@@ -80,7 +83,7 @@ func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange)
 	var made *fsmpb.Settings
 	result, err := s.change(ctx, r, change{
 		op: "settings.put", fingerprint: request(string(body)), again: true,
-		acts:     []act{{op: "settings.put", role: secret.RoleSuperuser}},
+		acts:     []act{{op: "settings.put", role: secret.RoleSuperuser, detail: want.describe()}},
 		validate: func() error { return want.validate() },
 		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			old := p.view.Settings()
@@ -123,6 +126,25 @@ func (c SettingsChange) care(old *fsmpb.ArchiveCare) *fsmpb.ArchiveCare {
 
 func (c SettingsChange) ofArchive() bool {
 	return c.ArchiveSnapshotSeconds != nil || c.ArchiveDrillSeconds != nil || c.KeepHourly != nil || c.KeepDaily != nil || c.KeepWeekly != nil || c.KeepMonthly != nil || c.KeepMinimum != nil
+}
+
+// describe returns the names and new values of the settings in c, for the audit log.
+func (c SettingsChange) describe() string {
+	return strings.Join(slices.Concat(
+		described("max_versions", c.MaxVersions), described("state_limit_bytes", c.StateLimitBytes),
+		described("wire_recovery", c.WireRecovery), described("index_reads", c.IndexReads),
+		described("archive_snapshot_seconds", c.ArchiveSnapshotSeconds),
+		described("archive_drill_seconds", c.ArchiveDrillSeconds),
+		described("keep_hourly", c.KeepHourly), described("keep_daily", c.KeepDaily),
+		described("keep_weekly", c.KeepWeekly), described("keep_monthly", c.KeepMonthly),
+		described("keep_minimum", c.KeepMinimum)), ", ")
+}
+
+func described[T any](name string, value *T) []string {
+	if value == nil {
+		return nil
+	}
+	return []string{fmt.Sprintf("%s=%v", name, *value)}
 }
 
 func set[T any](at *T, to *T) {

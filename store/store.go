@@ -40,6 +40,7 @@ type Keys interface {
 	Token(kind replica.Kind, name string) (token fsm.Token, keyID []byte, err error)
 	DataEpoch() ([]byte, error)                  // id of the epoch that Encrypt uses
 	HashPath(path string) (string, error)        // for audit records
+	EncryptName(path string) (string, error)     // for audit records
 	Fingerprint(parts ...[]byte) ([]byte, error) // keyed hash, at most 32 bytes
 	EncryptWire(plaintext []byte) (nonce, ciphertext []byte, err error)
 	DecryptWire(nonce, ciphertext []byte) ([]byte, error) // CodeUndecrypted if decryption fails
@@ -68,12 +69,20 @@ type localClock func() time.Time
 func (c localClock) Now() time.Time                            { return c() }
 func (c localClock) Agreed(context.Context) (time.Time, error) { return c(), nil }
 
+// Tracker finds and records the outcomes of changes that outlast their requests. outcomes.Tracker
+// implements it.
+type Tracker interface {
+	Track(audit.Unfinished)
+}
+
 // Config holds the collaborators and the options of a Store.
 type Config struct {
 	Machine  *fsm.Machine
 	Log      Log
 	Keys     Keys
 	Recorder Recorder
+	// Outcomes gets the changes whose outcome is unknown. If it is nil, their intents stay unfinished.
+	Outcomes Tracker
 	// Self is the identity of this peer, for records of its own actions.
 	Self secret.Caller
 	// Incarnation returns the incarnation for index tokens. If it is nil, that of the replicated
@@ -103,6 +112,7 @@ type Store struct {
 	public   atomic.Pointer[published] // nil while sealed
 	moved    signal                    // fires after each change of public
 	counted  atomic.Uint64             // revision of the quotas when CountQuotas last came to its end
+	reported atomic.Int64              // Unix second in which a withheld answer was last logged
 
 	watchers watchers
 	watched  watched

@@ -158,7 +158,7 @@ func TestFailedAndFailedButPersisted(t *testing.T) {
 		}
 		_, err := w.PutSecret(ctx, su, "a/b", values("x"), nil)
 		wantCode(t, err, secret.CodeUnknown)
-		if got := w.audit.since(0); !slices.Contains(got, "secret.put outcome refuse unknown") {
+		if got := w.audit.since(0); !slices.Contains(got, "secret.put pending unknown unknown") {
 			t.Fatal(got)
 		}
 	})

@@ -87,6 +87,7 @@ type PeerStatus struct {
 	AuditCount   uint64    `json:"auditRecords"`
 	AuditAnchor  string    `json:"auditAnchor"` // count:head, as stored in the cluster's state
 	AuditFault   string    `json:"auditFault,omitempty"`
+	AuditFailed  bool      `json:"auditFailed,omitempty"` // it cannot write its audit log, and so answers nothing
 	SVIDExpiry   time.Time `json:"svidExpiry"`
 	Version      string    `json:"version"`
 	Level        uint32    `json:"level"` // newest format level that it supports

@@ -33,8 +33,8 @@ type Anchor struct {
 
 	taken, failed atomic.Uint64
 
-	mu         sync.Mutex // guards reconciled; held while the chain is compared
-	reconciled bool       // the chain was compared with its anchor
+	mu         sync.Mutex  // held while the chain is compared
+	reconciled atomic.Bool // the chain was compared with its anchor
 
 	fault atomic.Pointer[string]
 }
@@ -55,13 +55,16 @@ func (a *Anchor) Fault() string {
 // Counts returns the number of anchors that the cluster accepted, and of failed attempts.
 func (a *Anchor) Counts() (taken, failed uint64) { return a.taken.Load(), a.failed.Load() }
 
+// IsReconciled reports whether this process has compared the chain with its anchor.
+func (a *Anchor) IsReconciled() bool { return a.reconciled.Load() }
+
 // Reconcile compares the chain with its anchor, once per process. It needs no keys. If the chain
 // does not contain the anchor, Reconcile logs this and adds a record to the audit log, and Fault
 // describes it. This is not an error.
 func (a *Anchor) Reconcile(ctx context.Context) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.reconciled {
+	if a.reconciled.Load() {
 		return nil
 	}
 	view, err := a.replica.Fresh(ctx)
@@ -75,7 +78,7 @@ func (a *Anchor) Reconcile(ctx context.Context) error {
 			return err
 		}
 	}
-	a.reconciled = true
+	a.reconciled.Store(true)
 	if good {
 		return nil
 	}
@@ -90,7 +93,7 @@ func (a *Anchor) Reconcile(ctx context.Context) error {
 }
 
 // Run anchors the end of the chain until life ends: every second if there are new records, and
-// after every 1,024 records.
+// after every 1,024 records. It also retries a log that refuses records.
 func (a *Anchor) Run(life context.Context) {
 	ticker := time.NewTicker(every)
 	defer ticker.Stop()
@@ -102,6 +105,7 @@ func (a *Anchor) Run(life context.Context) {
 		case <-ticker.C:
 		case <-a.log.Due():
 		}
+		a.log.Retry()
 		if a.log.Count() == done || !a.replica.View().Founded() {
 			continue
 		}

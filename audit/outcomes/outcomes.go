@@ -1,22 +1,26 @@
-// Package outcomes completes the audit log of a peer after a crash.
+// Package outcomes gives each intent in the audit log its outcome, if the request itself could not.
 //
-// The log has an intent and an outcome for each change. The intent is durable before the change is
-// proposed. The outcome is only written before the answer: the next fsync makes it durable, and
-// the anchor of the log calls one every second. So a power loss may take outcomes of answered
-// changes, and a process may end between the two records.
+// A request ends without an outcome if its caller's timeout expires, or if the peer loses the leader.
+// A crash may take outcomes too, because only intents are fsynced at once. The replicated state knows
+// the results of recent changes by their write ids. A Tracker resolves each such change in three steps:
 //
-// Run records these outcomes from the replicated state, which knows the results of recent
-// changes by their write ids.
+//  1. It looks for the result in a fresh view, once a second.
+//  2. Without a result after a minute with a quorum, it records a refusal under the write id. An
+//     attempt that is still in flight cannot take effect after that.
+//  3. It records the result that the state has.
 //
-// The package assumes that no other process writes the log. It guarantees that each outcome that
-// it records is what the state says. If the state says nothing, the recorded outcome is "unknown".
+// The package assumes that no other process writes the log. It guarantees that each outcome that it
+// records is final. The decision is "unknown" if the state has dropped the result, or if the change has
+// no write id.
 package outcomes
 
 import (
 	"context"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"log/slog"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -53,61 +57,140 @@ func parse(text string) (*fsmpb.WriteID, error) {
 	return id, nil
 }
 
-// again is the time between two attempts to see the newest state.
-const again = time.Second
+const (
+	checkEvery   = time.Second
+	checkTimeout = 5 * time.Second
+	// graceChecks is the number of checks without a result before the write id is refused. Until then
+	// the client can complete the change by a retry.
+	graceChecks = 60
+)
 
-// Run completes the log in dir, of which an earlier process wrote the first count records. It
-// waits until this peer can see the newest state, or until life ends.
-func Run(life context.Context, log *audit.Log, dir string, count uint64, peer *replica.Replica, logger *slog.Logger) {
-	changes, err := audit.FindUnfinished(dir, count)
-	if err == nil && len(changes) > 0 {
-		view, unseen := peer.Fresh(life)
-		for ; unseen != nil; view, unseen = peer.Fresh(life) {
-			if !pause.For(life, again) {
-				return
-			}
-		}
-		err = complete(log, view, changes)
-	}
+// Log is the audit log.
+type Log interface {
+	Append(r audit.Record, durable bool) error
+}
+
+// Tracker records the outcomes of unfinished changes. It is safe for concurrent use.
+type Tracker struct {
+	log     Log
+	replica *replica.Replica
+	logger  *slog.Logger
+
+	mu      sync.Mutex // guards changes
+	changes []*change
+}
+
+// change is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
+type change struct {
+	audit.Unfinished
+	id      *fsmpb.WriteID // nil if the intent has none
+	checked uint64         // index up to which the change has no result
+	checks  int            // number of views without a result
+}
+
+// New returns a Tracker that writes to log.
+func New(log Log, peer *replica.Replica, logger *slog.Logger) *Tracker {
+	return &Tracker{log: log, replica: peer, logger: logger}
+}
+
+// Track adds a change. Run records its missing outcomes.
+func (t *Tracker) Track(u audit.Unfinished) {
+	id, _ := parse(u.Intents[0].Write)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.changes = append(t.changes, &change{Unfinished: u, id: id, checked: id.GetIndex()})
+}
+
+// Run records outcomes until life ends. It begins with the changes that earlier processes left
+// unfinished in the first count records of the log in dir.
+func (t *Tracker) Run(life context.Context, dir string, count uint64) {
+	found, err := audit.FindUnfinished(dir, count)
 	if err != nil {
-		logger.Error("outcomes of changes before this start are missing in the audit log", "error", err)
+		t.logger.Error("outcomes of changes before this start may be missing in the audit log", "error", err)
+	}
+	for _, u := range found {
+		t.Track(u)
+	}
+	for more := true; more; more = pause.For(life, checkEvery) {
+		t.check(life)
 	}
 }
 
-// complete records the missing outcomes of changes. view must cover everything that was acknowledged
-// before this process began.
-func complete(log *audit.Log, view *fsm.View, changes []audit.Unfinished) error {
+// check records the outcomes that a fresh view has.
+func (t *Tracker) check(ctx context.Context) {
+	t.mu.Lock()
+	changes := t.changes
+	t.changes = nil
+	t.mu.Unlock()
+	if len(changes) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	view, err := t.replica.Fresh(ctx)
+	var left []*change
 	for _, c := range changes {
-		id, err := parse(c.Intents[0].Write)
-		if err != nil {
-			return fmt.Errorf("record %d of the audit log has no valid write id: %w", c.Intents[0].Seq, err)
-		}
-		result := view.Replay([16]byte(id.Id), id.Request, id.Index)
-		for i, intent := range c.Intents[c.Outcomes:] {
-			r := outcome(view, result, c.Outcomes+i)
-			r.Request, r.Caller, r.Op, r.Path, r.Phase = intent.Request, intent.Caller, intent.Op, intent.Path, audit.PhaseOutcome
-			if err := log.Append(r, false); err != nil {
-				return err
-			}
+		if err != nil || !t.resolve(ctx, view, c) {
+			left = append(left, c)
 		}
 	}
-	return nil
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.changes = append(left, t.changes...)
 }
 
-// outcome returns what result says about one object of a change. result is nil if no such change
-// was made.
-func outcome(view *fsm.View, result *fsmpb.Result, object int) audit.Record {
-	switch {
-	case result == nil:
-	case result.Code == fsmpb.Code_OK:
-		r := audit.Record{Decision: audit.Allow, Result: "ok", Index: result.Index, Detail: "found after a crash"}
+// resolve takes the next step for c. It reports whether all outcomes of c are on record.
+func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *change) bool {
+	result := c.result(view)
+	if result == nil {
+		c.checked = max(c.checked, view.Index())
+		if c.checks++; c.checks >= graceChecks && !view.Seal().Sealed && ctx.Err() == nil {
+			// The next check sees the result. After an error, it tries again.
+			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
+			_, _ = t.replica.Command(ctx, &fsmpb.Command{WriteId: c.id,
+				Op: &fsmpb.Command_RefuseWrite{RefuseWrite: refusal}})
+		}
+		return false
+	}
+	for ; c.Outcomes < len(c.Intents); c.Outcomes++ {
+		r, intent := outcome(result, c.Outcomes), c.Intents[c.Outcomes]
+		r.Request, r.Caller, r.Op, r.Path, r.Name = intent.Request, intent.Caller, intent.Op, intent.Path, intent.Name
+		if err := t.log.Append(r, false); err != nil && !errors.Is(err, audit.ErrDelayed) {
+			return false
+		}
+	}
+	return true
+}
+
+// result returns the final result of c, or nil if c may still take effect.
+func (c *change) result(view *fsm.View) *fsmpb.Result {
+	if c.id == nil {
+		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
+	}
+	result := view.Replay([16]byte(c.id.Id), c.id.Request, c.checked)
+	if result == nil && c.id.Index < view.WindowFloor() { // never applied, and too old to be applied now
+		return &fsmpb.Result{Code: fsmpb.Code_REFUSED, Index: view.Index(),
+			Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
+	}
+	return result
+}
+
+// outcome returns what result says about one object of a change.
+func outcome(result *fsmpb.Result, object int) audit.Record {
+	r := audit.Record{Phase: audit.PhaseOutcome, Index: result.Index, Detail: "found later"}
+	switch result.Code {
+	case fsmpb.Code_OK:
+		r.Decision, r.Result = audit.Allow, "ok"
 		if object < len(result.Operations) { // a policy has no versions
 			r.Version = result.Operations[object].Version
 		}
-		return r
-	case result.Code == fsmpb.Code_REFUSED:
-		return audit.Record{Decision: audit.Refuse, Result: result.Refusal.GetCode(), Index: result.Index, Detail: "found after a crash"}
+	case fsmpb.Code_REFUSED:
+		r.Decision, r.Result = audit.Refuse, result.Refusal.GetCode()
+	case fsmpb.Code_WRITE_ID_REUSED:
+		r.Decision, r.Result = audit.Refuse, string(secret.CodeInvalid)
+	default:
+		r.Decision, r.Result = audit.Unknown, string(secret.CodeUnknown)
+		r.Detail = "the cluster keeps no result of this change"
 	}
-	return audit.Record{Decision: audit.Refuse, Result: string(secret.CodeUnknown), Index: view.Index(),
-		Detail: "the peer stopped during the change; up to this index, no result of it is known"}
+	return r
 }

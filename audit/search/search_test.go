@@ -74,23 +74,16 @@ func TestSearch(t *testing.T) {
 			want++
 		}
 		s := search.New(search.Config{Dir: dir, Link: link{net, id}, Members: func() []string { return members },
-			Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Names: func(path string) ([]string, error) { return []string{"old", "new of " + id}, nil }, Turns: &searches})
+			Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Turns: &searches,
+			Keys: keys{hashes: []string{"old", "new of " + id}}, Archive: new(archive),
+			Incarnation: func() uint64 { return 1 }, IsReconciled: func() bool { return true }})
 		s.Serve()
 		if asked == nil {
 			asked = s
 		}
 	}
 	all := func(q client.AuditSearchRequest) (records []client.AuditRecord, gaps []client.AuditGap) {
-		for pages := 1; ; pages++ {
-			page, err := asked.Search(t.Context(), q)
-			if err != nil || pages > 100 {
-				t.Fatal(err, pages)
-			}
-			records, gaps = append(records, page.Records...), append(gaps, page.Gaps...)
-			if q.Next = page.Next; len(q.Next) == 0 {
-				return records, gaps
-			}
-		}
+		return collect(t, t.Context(), asked, q, false)
 	}
 	records, gaps := all(client.AuditSearchRequest{Path: "a/b", Since: start})
 	once := map[string]bool{}
@@ -106,8 +99,9 @@ func TestSearch(t *testing.T) {
 	err := searches.Take(t.Context(), "", func() { // another one is under way
 		short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
-		if page, err := asked.Search(short, client.AuditSearchRequest{Path: "a/b", Since: start}); err != nil || len(page.Records) > 0 || len(page.Gaps) != len(members) {
-			t.Errorf("it took no turn: %d records, %v, %v", len(page.Records), page.Gaps, err)
+		records, gaps := collect(t, short, asked, client.AuditSearchRequest{Path: "a/b", Since: start}, false)
+		if len(records) > 0 || len(gaps) != len(members) {
+			t.Errorf("it took no turn: %d records, %v", len(records), gaps)
 		}
 	})
 	if err != nil {

@@ -1,0 +1,42 @@
+package audit
+
+import (
+	"fmt"
+
+	"golang.org/x/sys/unix"
+)
+
+// checkEvery is the largest number of bytes that the log writes between two checks of the free space.
+const checkEvery = 256 << 10
+
+// checkSpace compares the free space with Config.Reserve, and notes how much may be written.
+func (l *Log) checkSpace() (err error) {
+	reserve, room := l.cfg.Reserve(), int64(checkEvery)
+	// A file system that reports no sizes has no reserve. If it is broken, the write fails.
+	var fs unix.Statfs_t
+	if reserve > 0 && unix.Statfs(l.cfg.Dir, &fs) == nil && fs.Blocks > 0 {
+		room = min(room, int64(fs.Bavail)*int64(fs.Bsize)-reserve)
+	}
+	if room <= 0 {
+		err = fmt.Errorf("the audit log cannot be written: the last %d MiB of its disk are reserved for Raft; "+
+			"make room, or move closed audit files elsewhere", reserve>>20)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.room, l.noRoom = room, err
+	return err
+}
+
+// Retry tests whether a log that refuses records accepts them again, and so updates Err. A peer that
+// is not ready gets no request whose record would test that.
+func (l *Log) Retry() {
+	l.mu.Lock()
+	stalled, noRoom := l.stalled != nil, l.noRoom != nil
+	l.mu.Unlock()
+	if stalled {
+		_ = l.flush(false)
+	}
+	if noRoom {
+		_ = l.checkSpace()
+	}
+}

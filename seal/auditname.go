@@ -1,0 +1,48 @@
+package seal
+
+import (
+	"encoding/base64"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/seal/internal/erase"
+)
+
+// auditName separates the names in audit records from all other ciphertexts.
+var auditName = AAD{Kind: "audit-name"}
+
+// EncryptName returns a path as an audit record keeps it: encrypted under the audit-path key, in
+// base64url. Equal paths may have equal results. Errors: ErrSealed, ErrTooLarge.
+func (s *Seal) EncryptName(path string) (string, error) {
+	k, err := s.acquire()
+	if err != nil {
+		return "", err
+	}
+	defer k.release()
+	if text, ok := k.names.get(path); ok {
+		return text, nil
+	}
+	var name string
+	var sealed []byte
+	erase.Do(func() { // the copies of the path must not outlive the keys
+		name = strings.Clone(path)
+		sealed, err = s.Encrypt(AuditPath, auditName, []byte(path))
+	})
+	if err != nil {
+		return "", err
+	}
+	text := base64.RawURLEncoding.EncodeToString(sealed)
+	if len(name) <= maxHashed {
+		k.names.put(name, text)
+	}
+	return text, nil
+}
+
+// DecryptName returns the path of a result of EncryptName. Errors: ErrSealed, ErrOpen.
+func (s *Seal) DecryptName(text string) (string, error) {
+	sealed, err := base64.RawURLEncoding.DecodeString(text)
+	if err != nil {
+		return "", ErrOpen
+	}
+	path, err := s.Decrypt(AuditPath, auditName, sealed)
+	return string(path), err
+}
