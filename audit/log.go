@@ -276,10 +276,7 @@ func (l *Log) append(r Record, durable bool) error {
 		return fmt.Errorf("audit: a record of %s is longer than %d bytes", r.Op, maxLine)
 	}
 	if l.at.Count-l.anchored >= AnchorEvery {
-		select {
-		case l.due <- struct{}{}:
-		default:
-		}
+		l.requestAnchor()
 	}
 	l.mu.Unlock()
 	if err := l.flush(durable); err != nil {
@@ -451,8 +448,16 @@ func (l *Log) Anchor() (Anchor, error) {
 	return at, nil
 }
 
-// Due returns a channel that delivers when AnchorEvery records were added since the last anchor.
+// Due returns a channel that delivers when AnchorEvery records were added since the last anchor,
+// and after a break.
 func (l *Log) Due() <-chan struct{} { return l.due }
+
+func (l *Log) requestAnchor() {
+	select {
+	case l.due <- struct{}{}:
+	default:
+	}
+}
 
 // Count returns the number of records.
 func (l *Log) Count() uint64 {
@@ -502,6 +507,7 @@ func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
 		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here", begunAnew, anchor)
 	}
 	l.rotate(detail)
+	l.requestAnchor() // until the next anchor, a restart would record the break again
 	l.mu.Unlock()
 	return false, l.flush(true)
 }

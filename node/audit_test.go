@@ -57,6 +57,9 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 	defer transport.CloseIdleConnections()
 	call := func(method, route, body string) int {
 		request, _ := http.NewRequest(method, c.Address(0)+route, strings.NewReader(body))
+		if body == "" {
+			request.Header.Set("Content-Type", "application/octet-stream")
+		}
 		response, err := transport.RoundTrip(request)
 		if err != nil {
 			t.Fatal(route, err)
@@ -66,7 +69,7 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 		return response.StatusCode
 	}
 	long := strings.Repeat("x", 500)
-	bodies := []string{`{}`, `{"path":"` + long + `"}`, `{"path":"a","values":{"k":"v"}}`, `{"name":"` + long + `"}`,
+	bodies := []string{"", `{}`, `{"path":"` + long + `"}`, `{"path":"a","values":{"k":"v"}}`, `{"name":"` + long + `"}`,
 		`{"path":"a","versions":[1]}`, `{"operations":[{"op":"purge","path":"a"},{"op":"purge","path":"b"}]}`,
 		`{"path":"a","spiffeId":"spiffe://spike.ist/` + long + `"}`}
 	began := time.Now()
@@ -181,7 +184,7 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 			}
 			q.Next = page.Next
 		}
-		if !slices.Equal(names, []string{name}) || !slices.Equal(gaps, []string{client.GapLost}) {
+		if !slices.Equal(names, []string{name}) || !slices.Equal(slices.Compact(gaps), []string{client.GapLost}) {
 			t.Errorf("the %s finds the names %q and the gaps %q", role, names, gaps)
 		}
 		c.Stop(0)
