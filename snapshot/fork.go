@@ -42,13 +42,14 @@ func (a *Archive) CheckFork(ctx context.Context, list []Item) error {
 	if len(groups) < 2 {
 		return nil
 	}
-	newer, err := a.activityOf(ctx, groups[newest])
+	newer, err := a.activityOf(ctx, slices.Concat(
+		ofEachKind(groups[newest], slices.MinFunc), ofEachKind(groups[newest], slices.MaxFunc)))
 	if err != nil {
 		return err
 	}
 	delete(groups, newest)
 	for _, incarnation := range slices.Backward(slices.Sorted(maps.Keys(groups))) {
-		older, err := a.activityOf(ctx, groups[incarnation])
+		older, err := a.activityOf(ctx, ofEachKind(groups[incarnation], slices.MaxFunc))
 		if err != nil {
 			return err
 		}
@@ -67,28 +68,33 @@ type activity struct {
 	stored      time.Time // time of its last object by the store's clock
 }
 
-// activityOf reads the headers of the first and the last object of each kind. It skips objects that
-// are damaged or gone.
-func (a *Archive) activityOf(ctx context.Context, list []Item) (period activity, err error) {
+// ofEachKind returns the object of each kind that choose selects by position.
+func ofEachKind(list []Item, choose func([]Item, func(x, y Item) int) Item) (chosen []Item) {
 	kinds := map[Kind][]Item{}
 	for _, i := range list {
 		kinds[i.Kind] = append(kinds[i.Kind], i)
 	}
 	for _, items := range kinds {
-		for _, i := range slices.Compact([]Item{slices.MinFunc(items, position), slices.MaxFunc(items, position)}) {
-			h, err := a.Head(ctx, i)
-			if isAltered(err) || errors.Is(err, ErrNotFound) {
-				continue
-			}
-			if err != nil {
-				return period, err
-			}
-			if period.first.IsZero() || h.Created.Before(period.first) {
-				period.first = h.Created
-			}
-			if h.Created.After(period.last) {
-				period.last, period.stored = h.Created, i.Modified
-			}
+		chosen = append(chosen, choose(items, position))
+	}
+	return chosen
+}
+
+// activityOf reads the headers of these objects. It skips those that are damaged or gone.
+func (a *Archive) activityOf(ctx context.Context, list []Item) (period activity, err error) {
+	for _, i := range list {
+		h, err := a.Head(ctx, i)
+		if isAltered(err) || errors.Is(err, ErrNotFound) {
+			continue
+		}
+		if err != nil {
+			return period, err
+		}
+		if period.first.IsZero() || h.Created.Before(period.first) {
+			period.first = h.Created
+		}
+		if h.Created.After(period.last) {
+			period.last, period.stored = h.Created, i.Modified
 		}
 	}
 	return period, nil
