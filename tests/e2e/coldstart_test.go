@@ -97,10 +97,8 @@ func TestColdStart(t *testing.T) {
 		c.must(err)
 	}
 	// The audit log names the peer that restored the cluster.
-	b, err := os.ReadFile(auditFile(t, c.DataDir(0)))
-	c.must(err)
 	ops := map[string]int{}
-	for line := range strings.Lines(string(b)) {
+	for line := range strings.Lines(auditText(t, c.DataDir(0))) {
 		var r struct{ Op, By string }
 		if json.Unmarshal([]byte(line), &r) == nil && r.By == "setting restore-latest" {
 			ops[r.Op]++
@@ -111,11 +109,19 @@ func TestColdStart(t *testing.T) {
 	}
 }
 
-func auditFile(t *testing.T, dataDir string) string {
+// auditText returns the content of all audit files. With an archive, their number depends on time.
+func auditText(t *testing.T, dataDir string) (text string) {
 	t.Helper()
 	list, err := filepath.Glob(filepath.Join(dataDir, "audit", "*"))
 	if err != nil || len(list) == 0 {
 		t.Fatalf("no audit log: %v", err)
 	}
-	return list[0]
+	for _, path := range list {
+		b, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text += string(b)
+	}
+	return text
 }
