@@ -255,14 +255,15 @@ func runStates(t *testing.T, dir string) {
 
 // followedBy names the tests that follow a hint without the command "follow".
 var followedBy = map[string]string{
-	"cluster members":     "TestHintAboutAnUnknownChangeOfMembers", // while the leader hangs
-	"cluster transfer":    "TestHintsAboutTheCollectorOfShares",    // while the leader is sealed
-	"dev":                 "TestDev",                               // runs the commands where they are advised
-	"key rekey":           "TestHintsAfterALostRace",               // while a share set is pending
-	"snapshot probe":      "TestHintsAboutABucket",                 // with a store that refuses objects
-	"object store status": "TestDev",                               // after a drain that was cancelled
-	"snapshot prune":      "TestHintsAboutABucket",                 // where the peers may not prune
-	"snapshot schedule":   "TestHintsAboutABucket",                 // while a drill hangs
+	"cluster settings set": "TestTooLittleMemoryForTheStateLimit",   // in a small cgroup
+	"cluster members":      "TestHintAboutAnUnknownChangeOfMembers", // while the leader hangs
+	"cluster transfer":     "TestHintsAboutTheCollectorOfShares",    // while the leader is sealed
+	"dev":                  "TestDev",                               // runs the commands where they are advised
+	"key rekey":            "TestHintsAfterALostRace",               // while a share set is pending
+	"snapshot probe":       "TestHintsAboutABucket",                 // with a store that refuses objects
+	"object store status":  "TestDev",                               // after a drain that was cancelled
+	"snapshot prune":       "TestHintsAboutABucket",                 // where the peers may not prune
+	"snapshot schedule":    "TestHintsAboutABucket",                 // while a drill hangs
 }
 
 // A test runs each command that a message advises, in a state that shows the advice.
@@ -300,7 +301,7 @@ func TestEveryHintIsFollowed(t *testing.T) {
 	for hint, places := range hints(t) {
 		var path []string
 		for _, word := range strings.Fields(hint) {
-			if strings.ContainsAny(word[:1], "-%") || strings.ToUpper(word) == word {
+			if strings.ContainsAny(word[:1], "-%") || strings.ToUpper(word) == word || strings.Contains(word, "=") {
 				break
 			}
 			path = append(path, word)

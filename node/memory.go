@@ -39,7 +39,7 @@ func memoryShortage(memory, stateLimit uint64) (problem, advice string) {
 	return fmt.Sprintf("this peer may use %d MiB, but a full state of %d MiB needs %d MiB: the system would kill it "+
 			"before a write is refused", memory>>20, stateLimit>>20, need),
 		fmt.Sprintf("give it %d MiB and restart it, or lower the state limit to %d bytes with "+
-			"'spikectl cluster settings set state_limit_bytes=N'", need, fits)
+			"'spikectl cluster settings set state_limit_bytes=BYTES'", need, fits)
 }
 
 // memoryAlarms compares this peer's memory with the state limit that the cluster has now.

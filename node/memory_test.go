@@ -34,10 +34,6 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 			t.Errorf("the doctor calls the memory good: %v", found)
 		}
 	})
-	fits := uint64(128 << 20)
-	su := c.Client(nodetest.Role("superuser"))
-	if _, err := su.PutSettings(t.Context(), client.SettingsRequest{StateLimitBytes: &fits}); err != nil {
-		t.Fatal(err)
-	}
+	follow(t, c, spikectl(t, c, "status"), "cluster settings set", "BYTES", fmt.Sprint(128<<20))
 	awaitAlarm(false)
 }
