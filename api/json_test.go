@@ -86,8 +86,9 @@ func TestRulesOfBodies(t *testing.T) {
 		"something follows": {"{}{}", "{}x", "{}" + list(1025)},
 		"a key twice": {`{"a":1,"A":1}`, `{"a":[{}],"a":1}`, `{"values":1,"valueſ":1}`, `{"a":{"k":1,"K":1}}`,
 			`{"custom":{"k":1,"k":1}}`},
-		"does not know":     {`{"b":1}`},
-		"a null":            {`{"n":null}`, `{"a":[1,null]}`, `{"a":[{"k":null}]}`, `{"values":null}`, `{"custom":null}`},
+		"does not know": {`{"b":1}`},
+		"a null": {`{"n":null}`, `{"a":[1,null]}`, `{"a":[{"k":null}]}`, `{"values":null}`,
+			`{"custom":null}`},
 		"not have the form": {`{"n":"x"}`, `{"n":1e999}`},
 	} {
 		for _, body := range bodies {

@@ -211,7 +211,8 @@ func postUpTo[Q, A any](s *Server, limit int64, operation func(context.Context, 
 }
 
 // parsed runs operation with the body of r, of at most limit bytes. The fields in nullable may be null.
-func parsed[Q any](w http.ResponseWriter, r *http.Request, limit int64, nullable []string, operation func(Q) error) error {
+func parsed[Q any](w http.ResponseWriter, r *http.Request, limit int64, nullable []string,
+	operation func(Q) error) error {
 	body, err := readBody(w, r, limit)
 	if err != nil {
 		return err

@@ -113,7 +113,7 @@ func noQuorum(t *testing.T, c *nodetest.Cluster) {
 		`superuser POST /v1/store/secrets {"path":"kept","values":{}}`:        `503 {"err":"state_not_ready"}`,
 		`other POST /v1/store/secrets?action=get {"path":"kept"}`:             `503 {"data":null,"err":"state_not_ready"}`,
 		`recover POST /v1/operator/recover {}`:                                `503 {"shards":null,"err":"state_not_ready"}`,
-		`restore POST /v1/operator/restore {"id":1,"shard":[${1,*31}1]}`:              `503 {"collected":0,"remaining":0,"restored":false,"err":"state_not_ready"}`,
+		`restore POST /v1/operator/restore {"id":1,"shard":[${1,*31}1]}`:      `503 {"collected":0,"remaining":0,"restored":false,"err":"state_not_ready"}`,
 		`lite POST /v1/cipher/encrypt ct=application/octet-stream text`:       `503 {"err":"state_not_ready"}`,
 		`bootstrap POST /v1/bootstrap/verify {"nonce":"AA","ciphertext":"A"}`: `400 {"hash":"","err":"api_bad_request"}`,
 	} {

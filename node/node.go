@@ -125,7 +125,8 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	for _, k := range clients {
 		n.keepers = append(n.keepers, k)
 	}
-	n.seal = seal.New(seal.Config{Logger: log.With("part", "seal"), KeeperTimeout: custody.KeeperTimeout, Now: n.clock.Now})
+	n.seal = seal.New(seal.Config{Logger: log.With("part", "seal"), KeeperTimeout: custody.KeeperTimeout,
+		Now: n.clock.Now})
 	if err := n.startCluster(ctx, links); err != nil {
 		return nil, err
 	}

@@ -19,7 +19,9 @@ func (c *Compiled) checkMeaning() error {
 	if err := checkKind(ofPath, c.Path); err != nil {
 		return err
 	}
-	matchesSystem := slices.ContainsFunc(secret.SystemPaths, func(p secret.Path) bool { return c.path.match(string(p)) })
+	matches := func(p secret.Path) bool { return c.path.match(string(p)) }
+	matchesSystem := slices.ContainsFunc(secret.SystemPaths, matches)
+	mentionsSystem := strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system")
 	switch {
 	case !canMatch(c.SPIFFEID, idGrammar):
 		return secret.Invalid(ofID, "it matches no SPIFFE id; an id is spiffe://DOMAIN/PATH, "+
@@ -29,7 +31,7 @@ func (c *Compiled) checkMeaning() error {
 			`and no segment that is empty, "." or ".."`)
 	case c.namesReserved() && !matchesSystem:
 		return secret.Invalid(ofPath, "the only paths below spike/system/ are acl, secret and cipher/exec")
-	case !c.namesReserved() && matchesSystem && strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system"):
+	case !c.namesReserved() && matchesSystem && mentionsSystem:
 		return secret.Invalid(ofPath, "only a pattern that begins with spike/system reaches the reserved paths; "+
 			"give them a policy of their own")
 	}
@@ -45,7 +47,7 @@ func checkKind(subject string, p secret.Pattern) error {
 	case strings.HasPrefix(p.Text, "^"):
 		return secret.Invalid(subject, "it looks like a regular expression; use the kind regexp")
 	case p.Kind != secret.Glob && strings.Contains(p.Text, "*"):
-		return secret.Invalid(subject, "* is no wildcard in the kinds exact and prefix; leave it out, or use the kind glob")
+		return secret.Invalid(subject, "* is no wildcard in exact and prefix; leave it out, or use the kind glob")
 	case p.Kind == secret.Glob && strings.ContainsAny(p.Text, "?[]{}"):
 		return secret.Invalid(subject, "the only wildcards of a glob are * and **; use the kind regexp")
 	}

@@ -83,7 +83,8 @@ func FuzzExactPatterns(f *testing.F) {
 			t.Errorf("path %q: %v, but %v", name, err, invalid)
 		}
 		id, invalid := spiffeid.FromString(name)
-		if _, err := policy.Check(written("exact:"+name, "exact:a")); (err == nil) != (invalid == nil && id.Path() != "") {
+		isID := invalid == nil && id.Path() != ""
+		if _, err := policy.Check(written("exact:"+name, "exact:a")); (err == nil) != isID {
 			t.Errorf("id %q: %v, but %v", name, err, invalid)
 		}
 	})

@@ -23,8 +23,8 @@ type Compiled struct {
 }
 
 // Check returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
-// that is larger than MaxSteps, and one that cannot match as meant. The peer that a writer asks calls it. All others take the policy
-// as it was accepted, because two releases of Go may count differently.
+// that is larger than MaxSteps, and one that cannot match as meant. The peer that a writer asks calls it.
+// All others take the policy as it was accepted, because two releases of Go may count differently.
 func Check(p secret.Policy) (size int, err error) {
 	spiffe, err := stepsOf("SPIFFE id pattern", p.SPIFFEID)
 	if err != nil {

@@ -62,10 +62,14 @@ func Retain(list []Item, policy Retention, verified map[string]bool) (keep, drop
 }
 
 // Retain is like the function Retain, but no single clock decides. It keeps an object if the policy keeps it
-// by the times of the store, or by the times that the cluster wrote into the snapshots. It reads the header of
-// each snapshot. Errors: those of Bucket.
+// by the times of the store, or by the times that the cluster wrote into the snapshots. It may read the header
+// of each snapshot. Errors: those of Bucket.
 func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
 	verified map[string]bool) (keep, drop []Item, err error) {
+	byStore, rest := Retain(list, policy, verified)
+	if len(rest) == 0 || policy == (Retention{Minimum: policy.Minimum}) { // other times would change nothing
+		return byStore, rest, nil
+	}
 	dated := slices.Clone(list)
 	for n, item := range dated {
 		if item.Kind != Snapshot {
@@ -78,7 +82,6 @@ func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
 			return nil, nil, err
 		} // otherwise the snapshot is damaged or gone, and has only the store's time
 	}
-	byStore, _ := Retain(list, policy, verified)
 	byCluster, _ := Retain(dated, policy, verified)
 	stays := map[string]bool{}
 	for _, item := range slices.Concat(byStore, byCluster) {

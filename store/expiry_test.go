@@ -111,7 +111,8 @@ func TestDeadlinesNeedAMajority(t *testing.T) {
 		wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: new(time.Hour)})), "")
 		w.put("a", "x")
 		s := w.other(func(c *store.Config) {
-			c.Clock, c.Self = unconfirmed{}, secret.Caller{ID: "spiffe://example.org/spike/nexus/b", Role: secret.RoleNexus}
+			c.Clock = unconfirmed{}
+			c.Self = secret.Caller{ID: "spiffe://example.org/spike/nexus/b", Role: secret.RoleNexus}
 		})
 		go s.RunExpiry(t.Context(), func() bool { return true })
 		<-time.After(time.Minute)

@@ -82,7 +82,7 @@ func (t *Target) checkVersionTimes(ctx context.Context, path string, begun time.
 		case v.Deleted != nil:
 			return fmt.Errorf("version %d was deleted before its deadline", v.Version)
 		case v.Expires == nil || !isRight(v.Created) || !isRight(v.Expires.Add(-deleteAfter)):
-			return fmt.Errorf("version %d is dated by a wrong clock: created %v, expires %v", v.Version, v.Created, v.Expires)
+			return fmt.Errorf("version %d has wrong times: created %v, expires %v", v.Version, v.Created, v.Expires)
 		}
 	}
 	return nil
@@ -92,10 +92,11 @@ func (t *Target) checkVersionTimes(ctx context.Context, path string, begun time.
 func (t *Target) awaitSkewAlarm(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
+	isSkew := func(a client.Alarm) bool { return a.Kind == clock.Alarm }
 	return harness.Poll(ctx, func() error {
 		status, err := t.Operator.Status(ctx)
 		for _, p := range status.Peers {
-			if p.ID == name && slices.ContainsFunc(p.Alarms, func(a client.Alarm) bool { return a.Kind == clock.Alarm }) {
+			if p.ID == name && slices.ContainsFunc(p.Alarms, isSkew) {
 				return nil
 			}
 		}
