@@ -150,8 +150,9 @@ func TestSeveralStores(t *testing.T) {
 				t.Fatal(err)
 			}
 			saved(t, super, 2)
+			clock.advance(25 * 3600e9) // a drill is due
 			nodetest.Eventually(t, "old snapshots are deleted", func() error {
-				clock.advance(25 * 3600e9)
+				clock.advance(5 * 60e9) // further drills become due, but no other snapshot
 				if left := counted(t, a, snapshot.Snapshot); len(left) > 1 {
 					return fmt.Errorf("%d are left", len(left))
 				}
