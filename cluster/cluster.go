@@ -131,6 +131,8 @@ type Config struct {
 	unsafeNoResponder bool
 	// afterMarker is called when a marker is durable, for tests that crash there.
 	afterMarker func(context.Context, peerpb.Phase) error
+	// watchdogTicks, if set, replaces the watchdog's ticker, for tests that must not depend on time.
+	watchdogTicks chan time.Time
 	// silence is how long a Raft message may make no progress, for tests; default 10 s.
 	silence time.Duration
 	// beforeStore is called before entries, terms and votes are stored, for tests with slow or failing

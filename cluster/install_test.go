@@ -69,7 +69,7 @@ func TestInstallKeepsTheLeader(t *testing.T) {
 		manual(id, cfg)
 		cfg.SnapshotBytes = 64 << 10
 		if id == "n3" && c.stopped.Load() {
-			cfg.Timing.Progress = time.Second // 8 ticks of the watchdog
+			handTicked(id, cfg)
 			cfg.StateMachine.(*journal).holdRestore = release
 		}
 	}
@@ -95,11 +95,13 @@ func TestInstallKeepsTheLeader(t *testing.T) {
 	id := []byte("n1")
 	beat := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: id, Addr: id}, Term: term}
 	for range 16 {
-		tick := late.pulse.last.Load()
-		eventually(t, "a tick of the watchdog, and an answer to a heartbeat", func() bool {
+		eventually(t, "an answer to a heartbeat", func() bool {
 			var resp raft.AppendEntriesResponse
-			return late.pulse.last.Load() != tick && l.transport.AppendEntries("n3", "n3", beat, &resp) == nil && resp.Success
+			return l.transport.AppendEntries("n3", "n3", beat, &resp) == nil && resp.Success
 		})
+		if !tick(late) {
+			t.Fatal("the watchdog stopped the peer")
+		}
 	}
 	close(release)
 	if err := <-proposed; err != nil {

@@ -451,6 +451,14 @@ func (c *testCluster) stopAll() {
 func (c *testCluster) leader() *Node {
 	c.t.Helper()
 	var l *Node
+	found := false
+	defer func() {
+		for id, n := range c.nodes {
+			if !found {
+				c.t.Logf("%s: %+v", id, n.Status())
+			}
+		}
+	}()
 	eventually(c.t, "a leader that all follow", func() bool {
 		l = nil
 		for _, n := range c.nodes {
@@ -468,6 +476,7 @@ func (c *testCluster) leader() *Node {
 		}
 		return true
 	})
+	found = true
 	return l
 }
 

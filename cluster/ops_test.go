@@ -562,7 +562,7 @@ func TestHangingDiskStopsThePeer(t *testing.T) {
 	var hung atomic.Pointer[string]
 	release := make(chan struct{})
 	c.tune = func(id string, cfg *Config) {
-		cfg.Timing.Disk = time.Second
+		handTicked(id, cfg)
 		cfg.beforeStore = func() error {
 			if at := hung.Load(); at != nil && *at == id {
 				<-release
@@ -574,16 +574,17 @@ func TestHangingDiskStopsThePeer(t *testing.T) {
 	l := c.leader()
 	c.propose(l, "before")
 	hung.Store(&l.cfg.ID)
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-	defer cancel()
-	if _, err := l.Propose(ctx, []byte("during")); !errors.Is(err, ErrUnknownOutcome) {
+	proposed := make(chan error, 1)
+	go func() {
+		_, err := l.Propose(short(t), []byte("during"))
+		proposed <- err
+	}()
+	eventually(t, "the write to begin", func() bool { return l.data.Log.Writes()%2 == 1 })
+	eventually(t, "the watchdog to stop the peer", func() bool { return !tick(l) })
+	if err := <-proposed; !errors.Is(err, ErrUnknownOutcome) {
 		t.Errorf("the proposer was told: %v", err)
 	}
-	select {
-	case <-l.Done():
-	case <-ctx.Done():
-		t.Fatal("the peer waits for its disk for ever")
-	}
+	<-l.Done()
 	if !errors.Is(l.Err(), ErrDiskHangs) {
 		t.Errorf("it stopped because of %v", l.Err())
 	}

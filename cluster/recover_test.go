@@ -264,9 +264,7 @@ func TestRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
 		t.Fatalf("n1 ended: %v", n1.Err())
 	}
 	c.start("n2")
-	if _, err := n1.Propose(short(t), []byte("c")); err != nil {
-		t.Error(err)
-	}
+	c.propose(n1, "c")
 	eventually(t, "the problem is over", func() bool { return n1.Status().Problem == nil && c.nodes["n2"].Status().Problem == nil })
 }
 

@@ -84,11 +84,15 @@ func (n *Node) watchdog() {
 	w := &watchdog{n: n, tick: max(min(t.Disk, t.Stall, t.Progress)/8, time.Millisecond), answers: make(map[raft.ServerID]uint64)}
 	ticker := time.NewTicker(w.tick)
 	defer ticker.Stop()
+	ticks := ticker.C
+	if n.cfg.watchdogTicks != nil {
+		ticks = n.cfg.watchdogTicks
+	}
 	for {
 		select {
 		case <-n.done: // not earlier, because stop may wait for Raft until then
 			return
-		case <-ticker.C:
+		case <-ticks:
 		}
 		n.pulse.beat()
 		err := w.disk()

@@ -16,13 +16,49 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
-func stopsWithoutProgress(t *testing.T, n *Node, why string) {
-	t.Helper()
+// handTicked stops the time of the watchdog: it counts only the ticks that the test gives it. Each of its
+// bounds is 8 ticks.
+func handTicked(_ string, cfg *Config) {
+	cfg.Timing.Progress, cfg.Timing.Stall, cfg.Timing.Disk = time.Second, time.Second, time.Second
+	cfg.watchdogTicks = make(chan time.Time)
+}
+
+// tick gives the watchdog of n one tick. It returns false when the watchdog has stopped the peer.
+func tick(n *Node) bool {
 	select {
-	case <-n.Done():
-	case <-time.After(20 * time.Second):
-		t.Fatalf("it goes on: %+v", n.Status())
+	case n.cfg.watchdogTicks <- time.Time{}:
+		return true
+	case <-n.hangs:
+		return false
 	}
+}
+
+// tickAfterLoop gives a tick once the main loop has taken a message. So a slow machine never looks like a hang.
+func tickAfterLoop(n *Node) bool {
+	select {
+	case <-n.transport.Probe():
+		return tick(n)
+	case <-n.hangs:
+		return false
+	}
+}
+
+// keepsRunning fails the test if the watchdog stops the peer within four times its bound.
+func keepsRunning(t *testing.T, n *Node) {
+	t.Helper()
+	for range 32 {
+		if !tickAfterLoop(n) {
+			<-n.Done()
+			t.Fatalf("%s stopped: %v", n.cfg.ID, n.Err())
+		}
+	}
+}
+
+// stopsWithoutProgress calls step, which gives a tick, until the watchdog has stopped the peer for this reason.
+func stopsWithoutProgress(t *testing.T, n *Node, why string, step func(*Node) bool) {
+	t.Helper()
+	eventually(t, "the watchdog to stop the peer", func() bool { return !step(n) })
+	<-n.Done()
 	if err := n.Err(); !errors.Is(err, ErrNoProgress) || !strings.Contains(err.Error(), why) {
 		t.Errorf("it stopped because of %v", err)
 	}
@@ -103,7 +139,7 @@ func offerSnapshot(l, to *Node) {
 func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Progress = time.Second }
+	c.tune = handTicked
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	hold := make(chan struct{})
@@ -124,7 +160,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	}
 	offerSnapshot(l, f)
 	eventually(t, "an install", f.transport.Installing)
-	stopsWithoutProgress(t, f, "the state machine stays")
+	stopsWithoutProgress(t, f, "the state machine stays", tick)
 	c.propose(c.leader(), "after")
 	// The data is intact, so a new process could use it. In this test, the old Node locks the
 	// directory as long as its state machine hangs.
@@ -137,7 +173,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 func TestStuckMainLoopStopsThePeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Progress = time.Second }
+	c.tune = handTicked
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	// The library waits until a blocking observer is read.
@@ -154,7 +190,7 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 	eventually(t, "no leader", func() bool { _, id := f.raft.Load().LeaderWithID(); return id == "" })
 	delete(c.nodes, f.cfg.ID)
 	offerSnapshot(l, f) // f does not accept the snapshot
-	stopsWithoutProgress(t, f, "its main loop")
+	stopsWithoutProgress(t, f, "its main loop", tick)
 	for { // lets the main loop end, for the leak test
 		select {
 		case <-blocked:
@@ -172,20 +208,14 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 func TestTransferThatNeverEndsStopsTheLeader(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Progress = time.Second }
+	c.tune = handTicked
 	c.startAll()
 	l := c.leader()
-	for { // the queue counts this when the library refuses a proposal
-		l.queue.refusals.Add(1)
-		select {
-		case <-l.Done():
-		case <-time.After(10 * time.Millisecond):
-			continue
-		}
-		break
-	}
 	delete(c.nodes, "n1")
-	stopsWithoutProgress(t, l, "a transfer")
+	stopsWithoutProgress(t, l, "a transfer", func(n *Node) bool {
+		n.queue.refusals.Add(1) // the queue counts this when the library refuses a proposal
+		return tickAfterLoop(n)
+	})
 }
 
 // A leader commits none of its entries. It stops only when a majority answers.
@@ -193,7 +223,7 @@ func TestLeaderThatCommitsNothing(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
-		cfg.Timing.Progress = 500 * time.Millisecond
+		handTicked(id, cfg)
 		if id == "n1" { // n1 leads without a majority
 			cfg.Timing.Heartbeat, cfg.Timing.Election, cfg.Timing.Lease = time.Hour, time.Hour, time.Hour
 		}
@@ -214,47 +244,33 @@ func TestLeaderThatCommitsNothing(t *testing.T) {
 	c.net.cut("n1", "n2")
 	c.net.cut("n1", "n3")
 	go func() {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-		defer cancel()
-		_, _ = l.Propose(ctx, []byte("alone"))
+		_, _ = l.Propose(t.Context(), []byte("alone"))
 	}()
 	eventually(t, "an entry that is not committed", func() bool { s := l.Status(); return s.LastIndex > s.CommitIndex })
-	pause := time.NewTimer(2 * time.Second)
-	<-pause.C
+	keepsRunning(t, l)
 	if s := l.Status(); s.State != Leads || l.Err() != nil {
 		t.Fatalf("without a majority: %v, %v", s.State, l.Err())
 	}
 	delete(c.nodes, "n1")
-	for { // as if the followers' main loops answered, and the library did not count the answers
-		l.transport.Contact("n2").Answers.Add(1)
-		select {
-		case <-l.Done():
-		case <-time.After(5 * time.Millisecond):
-			continue
-		}
-		break
-	}
-	stopsWithoutProgress(t, l, "was not committed")
+	stopsWithoutProgress(t, l, "was not committed", func(n *Node) bool {
+		// As if the followers' main loops answered, and the library did not count the answers.
+		n.transport.Contact("n2").Answers.Add(1)
+		return tickAfterLoop(n)
+	})
 }
 
 // In these conditions nothing moves, and the watchdog must not stop a peer.
 func TestQuietIsNotStuck(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Progress = 300 * time.Millisecond }
+	c.tune = handTicked
 	c.startAll()
 	l := c.leader()
 	c.propose(l, "before")
-	quiet := func() {
-		pause := time.NewTimer(time.Second)
-		<-pause.C
-		for id, n := range c.nodes {
-			if err := n.Err(); err != nil {
-				t.Fatalf("%s: %v", id, err)
-			}
-		}
+	c.same()
+	for _, n := range c.nodes { // an idle cluster
+		keepsRunning(t, n)
 	}
-	quiet() // an idle cluster
 	for _, p := range c.peers {
 		if p.ID != l.cfg.ID {
 			c.net.cut(l.cfg.ID, p.ID)
@@ -263,7 +279,8 @@ func TestQuietIsNotStuck(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 500*time.Millisecond)
 	_, _ = l.Propose(ctx, []byte("alone")) // n1 no longer leads, or finds that out now
 	cancel()
-	quiet()
+	eventually(t, "the leader to step down", func() bool { return !l.leads() })
+	keepsRunning(t, l)
 	c.net.heal()
 	c.propose(c.leader(), "after")
 	c.same()
