@@ -18,32 +18,52 @@ const refillEvery = 2 * time.Second
 // It does both every KeeperInterval, and at once when a check finds a Keeper without its share or
 // without the current members.
 //
-// The peer needs the committed root key for this. Normally the leader does it. If the leader lacks
-// that key, for example because it is sealed or after a rekey, every peer that has the key does it.
-// Concurrent refills do no harm, because they place the same shares.
+// A refill needs the committed root key. Normally the leader does it. If the leader lacks that key, for
+// example because it is sealed or after a rekey, every peer that has the key does it. Concurrent
+// refills do no harm, because they place the same shares. Telling the members needs no key, so the
+// leader always does that: a removal must reach the Keepers of a sealed cluster, too.
 func (c *Custody) runRefill() {
 	last := c.now()
 	for pause.For(c.life, refillEvery) {
 		st := replica.SealState(c.replica.View())
-		if set, ok := c.seal.ShareSetInUse(); !ok || st.Sealed || st.Committed == nil || set != st.Committed.ID || !c.replica.Leads() && !c.leaderLacks(set) {
+		set, hasKeys := c.seal.ShareSetInUse()
+		canRefill := hasKeys && !st.Sealed && st.Committed != nil && set == st.Committed.ID
+		if st.Committed == nil || !c.replica.Leads() && !(canRefill && c.leaderLacks(set)) {
 			c.noteRosters(nil) // another peer looks after the Keepers
 			continue
 		}
 		l, err := c.keepers.lookSince(c.life, c.now())
 		if err == nil {
-			c.keepers.watch(l)
 			differences := c.compareRosters(l, st.Cluster.ID)
 			c.noteRosters(differences)
+			if canRefill {
+				c.keepers.watch(l)
+			}
 			isRefillable := func(r seal.KeeperReport) bool { return r.Health.Refillable() }
-			if c.now().Sub(last) >= c.cfg.KeeperInterval || len(differences) > 0 || slices.ContainsFunc(l.reports, isRefillable) {
+			isDue := c.now().Sub(last) >= c.cfg.KeeperInterval || slices.ContainsFunc(l.reports, isRefillable)
+			switch {
+			case canRefill && (isDue || len(differences) > 0):
 				last = c.now()
 				err = c.refill()
+			case len(differences) > 0:
+				err = c.tellMembers()
 			}
 		}
 		if err != nil && c.life.Err() == nil {
 			c.log.Warn("the Keepers could not be looked after", "error", err)
 		}
 	}
+}
+
+// tellMembers sends the Keepers the current members, without a key.
+func (c *Custody) tellMembers() error {
+	ctx, cancel := c.step()
+	defer cancel()
+	st, err := c.ledger().State(ctx)
+	if err == nil {
+		c.seal.Settle(ctx, st, c.keepers.all())
+	}
+	return err
 }
 
 // refill gives the Keepers that need it their shares. It uses the newest state, because an older

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
 // AlarmRoster is on while a Keeper keeps another roster than the members of the cluster.
@@ -56,9 +57,12 @@ func (c *Custody) noteRosters(differences []string) {
 	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool { return checks[d] < rosterChecks })
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {
-		a.detail = strings.Join(lasting, "; ") + ". A Nexus identity that is no member may have written to the Keeper, " +
-			"whose log names it. Delete its SPIRE entry, restart one such Keeper at a time while this peer serves, " +
-			"and run 'spikectl key rekey'"
+		advice := "A Nexus identity that is no member may have written to the Keeper, whose log names it. Delete its " +
+			"SPIRE entry, restart one such Keeper at a time while a peer is unsealed, and run 'spikectl key rekey'"
+		if rehearsal.Is(c.cfg.Incarnation()) {
+			advice = "This rehearsal may be using the Keepers of production. Leave those alone, and give it its own"
+		}
+		a.detail = strings.Join(lasting, "; ") + ". " + advice
 	}
 	switch {
 	case was == "" && a.detail != "":

@@ -208,6 +208,31 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 	})
 }
 
+// Operators seal the cluster during an intrusion. A peer that they remove then must lose its shares, too.
+func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
+	su, k := c.Client(nodetest.Role("superuser"), 0), c.Keeper(0, "/spike/nexus/intruder")
+	held, err := k.Holds(ctx)
+	if err != nil || len(held) != 1 {
+		t.Fatal(held, err)
+	}
+	awaitProof := func(want error) {
+		t.Helper()
+		nodetest.Eventually(t, "the Keeper knows the members", func() error {
+			if _, err := k.Prove(ctx, held[0], [32]byte{}); !errors.Is(err, want) {
+				return fmt.Errorf("%v, not %v", err, want)
+			}
+			return nil
+		})
+	}
+	nodetest.Eventually(t, "it is added", func() error { return su.AddMember(ctx, "intruder", "127.0.0.1:1") })
+	awaitProof(nil)
+	spikectl(t, c, "operator", "seal", "--yes")
+	nodetest.Eventually(t, "it is removed", func() error { return su.RemoveMember(ctx, "intruder") })
+	awaitProof(seal.ErrNotMember)
+}
+
 // A recovery is undone after the recovered peer has told all Keepers its members. The peer that was
 // left out still gets its keys. In TestStates of package cli, timing decides whether the Keepers were told.
 func TestUndoneRecoveryGetsItsKeys(t *testing.T) {

@@ -46,7 +46,7 @@ func (s *Seal) Initialise(ctx context.Context, ledger Ledger, split Split) error
 		return fmt.Errorf("seal: reading the state before initialisation: %w", err)
 	}
 	if st.Committed != nil {
-		s.settle(ctx, st, split.Keepers)
+		s.Settle(ctx, st, split.Keepers)
 		return ErrAlreadyInitialised
 	}
 	if st.Sealed {
@@ -266,25 +266,20 @@ func (s *Seal) settleNew(ctx context.Context, ledger Ledger, p *proposal) {
 	case err != nil:
 		s.log.Warn("the Keepers were not told that their shares are current; the next refill does it", "error", err)
 	case st.Committed != nil && st.Committed.ID == p.set.ID:
-		s.settle(ctx, st, p.keepers)
+		s.Settle(ctx, st, p.keepers)
 	}
 }
 
-// settle tells the Keepers that the committed set of st is the current one. A failure does no harm:
-// a Keeper returns a pending share too, and Refill settles again.
-//
-// It returns for each Keeper whether it confirmed.
-func (s *Seal) settle(ctx context.Context, st State, keepers []Keeper) (confirmed []bool) {
-	confirmed = make([]bool, len(keepers))
-	s.each(ctx, keepers, func(ctx context.Context, i int, k Keeper) {
-		err := k.Settle(ctx, st.Cluster, st.Committed.ID, st.Index)
-		if err != nil {
+// Settle tells the Keepers that the committed set of st is the current one. It needs no key. st must be
+// the newest state, and have a committed set. A failure is only logged: a Keeper returns a pending share
+// too, and Refill settles again.
+func (s *Seal) Settle(ctx context.Context, st State, keepers []Keeper) {
+	s.each(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
+		if err := k.Settle(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
 			s.log.Warn("a Keeper was not told that its share is current; the next refill does it", "keeper", k.Name(), "error", err)
 		}
-		confirmed[i] = err == nil
 	})
 	failpoint.Hit(failpoint.SealSettleAfter)
-	return confirmed
 }
 
 // each calls f for all Keepers concurrently and waits. Each call has the configured deadline.

@@ -263,7 +263,7 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 		want   seal.KeeperReport
 		placed int
 	}{
-		{faults{}, seal.KeeperReport{Health: seal.Good, Settled: true}, 0},
+		{faults{}, seal.KeeperReport{Health: seal.Good}, 0},
 		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.Good}, 0},
 		{faults{fetchErr: seal.ErrNotMember}, seal.KeeperReport{Health: seal.Refusing, Detail: seal.ErrNotMember.Error()}, 1},
 		{faults{fetchErr: seal.ErrForeignSet}, seal.KeeperReport{Health: seal.Foreign, Detail: seal.ErrForeignSet.Error()}, 0},

@@ -97,16 +97,13 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 		return r
 	})
 	var good []Keeper
-	var theirs []*KeeperReport
 	shareholders, _ := assign(st.Committed, keepers)
 	for i, a := range shareholders {
 		if reports[i].Health == Good {
-			good, theirs = append(good, a.keeper), append(theirs, &reports[i])
+			good = append(good, a.keeper)
 		}
 	}
-	for i, confirmed := range s.settle(ctx, st, good) {
-		theirs[i].Settled = confirmed
-	}
+	s.Settle(ctx, st, good)
 	failpoint.Hit(failpoint.SealRefillAfter)
 	return reports, nil
 }

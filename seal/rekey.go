@@ -105,7 +105,7 @@ func (s *Seal) finish(ctx context.Context, st State, r Rekeying) error {
 	if !same {
 		return fmt.Errorf("%w: the id of this rekey is that of another one", ErrShareSet)
 	}
-	s.settle(ctx, st, r.Keepers)
+	s.Settle(ctx, st, r.Keepers)
 	return nil
 }
 

@@ -196,7 +196,6 @@ type KeeperReport struct {
 	Health   Health
 	Detail   string // for people; empty when good
 	Refilled bool   // its share was placed again; Health is the state after that
-	Settled  bool   // Refill told it that its share is current, and it confirmed that
 }
 
 // AAD identifies a record. A ciphertext opens only as the record that it was made for.
