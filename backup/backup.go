@@ -85,7 +85,9 @@ type Config struct {
 	// MayChangeKeys returns an error if a serving peer could not open a new keyring.
 	MayChangeKeys func() error
 	Now           func() time.Time
-	Logger        *slog.Logger
+	// IsTimeKnown reports whether Now is the time of the cluster. See snapshot.ShipperConfig.
+	IsTimeKnown func(context.Context) bool
+	Logger      *slog.Logger
 }
 
 // Backup manages the archive at one peer. It is safe for concurrent use.

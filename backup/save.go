@@ -77,7 +77,8 @@ func (b *Backup) Export(ctx context.Context, begin func(size int64) (io.Writer, 
 	if err := os.MkdirAll(b.cfg.Spool, 0o700); err != nil {
 		return err
 	}
-	cfg := snapshot.ShipperConfig{Source: source{b}, Cipher: cipher{b.seal}, Cluster: id, Incarnation: incarnation, Peer: b.cfg.ID, Now: b.now}
+	cfg := snapshot.ShipperConfig{Source: source{b}, Cipher: cipher{b.seal}, Cluster: id, Incarnation: incarnation, Peer: b.cfg.ID, Now: b.now,
+		IsTimeKnown: b.cfg.IsTimeKnown}
 	_, err := snapshot.Export(ctx, cfg, b.cfg.Spool, begin)
 	return err
 }

@@ -136,7 +136,8 @@ func (b *Backup) newShipper(commits *snapshot.Commits) (*snapshot.Shipper, error
 	}
 	return snapshot.NewShipper(snapshot.ShipperConfig{Archive: archive, Source: source{b}, Commits: commits, Cipher: cipher{b.seal},
 		Cluster: id, Incarnation: incarnation, Peer: b.cfg.ID, SnapshotEvery: b.cfg.SnapshotEvery, Interval: b.snapshotEvery,
-		Known: func() uint64 { return b.known(incarnation) }, Logger: b.log.With("part", "archive"), Now: b.now}), nil
+		Known: func() uint64 { return b.known(incarnation) }, Logger: b.log.With("part", "archive"), Now: b.now,
+		IsTimeKnown: b.cfg.IsTimeKnown}), nil
 }
 
 // Changed implements fsm.Observer. It wakes the shipper while a restore is staged, because a

@@ -2,6 +2,7 @@
 //
 // Each peer asks all voters for their wall clocks every second. It carries the agreed time forward with
 // its monotonic clock. So a jump of one machine's wall clock changes nothing, not even for a moment.
+// A peer that starts while no majority agrees takes over the time that the other voters carry.
 //
 // It assumes that the clocks of a majority of the voters are right within Tolerance. A cluster with one
 // voter has only that voter's clock. It guarantees that Agreed returns no time that only a minority has.
@@ -29,7 +30,8 @@ const (
 	// Alarm is on while this peer's clock differs from the cluster's, or while no majority agrees.
 	Alarm = "clock-skew"
 
-	callRead = "clock.read"
+	// callRead returns a peer's wall clock. callCarried returns its time of the cluster, or zero.
+	callRead, callCarried = "clock.read", "clock.carried"
 	// Longest and shortest time between two rounds.
 	maxInterval, minInterval = time.Second, 100 * time.Millisecond
 	readTimeout              = time.Second
@@ -66,15 +68,15 @@ type Clock struct {
 // round is the result of asking the voters once. It is immutable.
 type round struct {
 	began  time.Time     // start of the round, with a monotonic reading
-	time   time.Time     // time of the cluster at began; zero if no majority has ever agreed
+	time   time.Time     // time of the cluster at began; zero if this peer does not know it
 	margin time.Duration // uncertainty of time
 	skew   time.Duration // lead of this machine's clock over time
-	agreed bool          // whether a majority agreed in this round; otherwise time is from an earlier one
+	agreed bool          // whether a majority agreed in this round; otherwise time is carried forward
 	split  bool          // whether a majority answered without agreeing
 	since  time.Time     // start of the alarm; zero if it is off
 }
 
-// New returns a Clock. It follows this machine's clock until a majority has agreed for the first time.
+// New returns a Clock. It follows this machine's clock until it knows the time of the cluster: see IsKnown.
 func New(cfg Config) *Clock {
 	c := &Clock{cfg: cfg, wake: make(chan struct{}, 1), running: make(chan struct{}, 1)}
 	c.last.Store(&round{})
@@ -85,6 +87,7 @@ func New(cfg Config) *Clock {
 func (c *Clock) Serve(link peers.Link) {
 	c.link = link
 	peers.Serve(link, callRead, func(context.Context, struct{}) (time.Time, error) { return c.cfg.Local().UTC(), nil })
+	peers.Serve(link, callCarried, func(context.Context, struct{}) (time.Time, error) { return c.carried(), nil })
 }
 
 // Run asks the voters regularly until ctx ends.
@@ -136,6 +139,25 @@ func (c *Clock) Agreed(ctx context.Context) (time.Time, error) {
 		}
 	}
 	return c.Now(), nil
+}
+
+// IsKnown reports whether Now continues from a time that a majority has confirmed, to this peer or to
+// another voter. Otherwise Now is only this machine's clock. Once true, it stays true. If a majority has not
+// answered yet, it may wait for the voters, about two seconds at most.
+func (c *Clock) IsKnown(ctx context.Context) bool {
+	if r := c.last.Load(); r.time.IsZero() && !r.split {
+		c.measure(ctx)
+	}
+	return !c.last.Load().time.IsZero()
+}
+
+// carried returns the time of the cluster by the monotonic clock, or zero if this peer does not know it.
+func (c *Clock) carried() time.Time {
+	r := c.last.Load()
+	if r.time.IsZero() {
+		return time.Time{}
+	}
+	return r.time.Add(time.Since(r.began)).UTC()
 }
 
 // isConfirmed reports whether a majority has agreed recently, and this machine's clock has not jumped since.
@@ -196,7 +218,13 @@ func (c *Clock) measure(ctx context.Context) {
 	}
 	r := &round{began: time.Now()}
 	voters := c.cfg.Voters()
-	readings, quorum := c.readAll(ctx, voters, r.began), len(voters)/2+1
+	var carried []reading
+	var wait sync.WaitGroup
+	if previous.time.IsZero() { // only a majority changes a time that this peer has
+		wait.Go(func() { carried = c.readAll(ctx, callCarried, voters, r.began) })
+	}
+	readings, quorum := c.readAll(ctx, callRead, voters, r.began), len(voters)/2+1
+	wait.Wait()
 	if ctx.Err() != nil {
 		return
 	}
@@ -204,6 +232,8 @@ func (c *Clock) measure(ctx context.Context) {
 		r.time, r.margin, r.agreed = agreed.time, agreed.margin+jitter, true
 	} else if r.split = len(readings) >= quorum; !previous.time.IsZero() {
 		r.time, r.margin = previous.time.Add(r.began.Sub(previous.began)), previous.margin
+	} else if adopted, ok := agree(carried, len(carried)/2+1); ok {
+		r.time, r.margin = adopted.time, adopted.margin+jitter
 	}
 	now := c.cfg.Local().Round(0)
 	if !r.time.IsZero() {
@@ -221,8 +251,8 @@ func (c *Clock) measure(ctx context.Context) {
 	c.last.Store(r)
 }
 
-// readAll returns the clocks of the voters that answer in time, as they were at began.
-func (c *Clock) readAll(ctx context.Context, voters []string, began time.Time) []reading {
+// readAll returns the times of the voters that answer call in time and have one, as they were at began.
+func (c *Clock) readAll(ctx context.Context, call string, voters []string, began time.Time) []reading {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	readings := make([]reading, len(voters))
@@ -230,7 +260,7 @@ func (c *Clock) readAll(ctx context.Context, voters []string, began time.Time) [
 	for i, id := range voters {
 		wait.Go(func() {
 			sent := time.Since(began)
-			answer, err := c.read(ctx, id)
+			answer, err := c.read(ctx, call, id)
 			if trip := time.Since(began) - sent; err == nil && !answer.IsZero() && trip <= readTimeout {
 				readings[i] = reading{answer.Round(0).Add(-sent - trip/2), trip / 2}
 			}
@@ -240,11 +270,14 @@ func (c *Clock) readAll(ctx context.Context, voters []string, began time.Time) [
 	return slices.DeleteFunc(readings, func(r reading) bool { return r.time.IsZero() })
 }
 
-func (c *Clock) read(ctx context.Context, id string) (time.Time, error) {
-	if id == c.cfg.ID {
-		return c.cfg.Local(), nil
+func (c *Clock) read(ctx context.Context, call, id string) (time.Time, error) {
+	switch {
+	case id != c.cfg.ID:
+		return peers.Ask[struct{}, time.Time](ctx, c.link, id, call, struct{}{})
+	case call == callCarried:
+		return c.carried(), nil
 	}
-	return peers.Ask[struct{}, time.Time](ctx, c.link, id, callRead, struct{}{})
+	return c.cfg.Local(), nil
 }
 
 // agree finds the quorum of readings that lie closest together, and returns their median with their

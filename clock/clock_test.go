@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -20,20 +21,41 @@ const year = 365 * 24 * time.Hour
 // peer is a machine with a clock that can jump. It is its own link to the others.
 type peer struct {
 	*clock.Clock
-	all     map[string]*peer
-	offset  atomic.Int64
-	isDown  atomic.Bool
-	handler func(context.Context, []byte) ([]byte, error)
+	cfg      clock.Config
+	stop     context.CancelFunc
+	all      map[string]*peer
+	offset   atomic.Int64
+	isDown   atomic.Bool
+	handlers sync.Map
 }
 
-func (p *peer) Handle(_ string, h func(context.Context, []byte) ([]byte, error)) { p.handler = h }
+type handler = func(context.Context, []byte) ([]byte, error)
 
-func (p *peer) Call(ctx context.Context, to, _ string, payload []byte) ([]byte, error) {
+func (p *peer) Handle(kind string, h handler) { p.handlers.Store(kind, h) }
+
+func (p *peer) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
 	if p.all[to].isDown.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	return p.all[to].handler(ctx, payload)
+	h, _ := p.all[to].handlers.Load(kind)
+	return h.(handler)(ctx, payload)
+}
+
+// reset stops the peer, and gives it a Clock that knows nothing.
+func (p *peer) reset(offset time.Duration) {
+	if p.stop != nil {
+		p.stop()
+	}
+	p.offset.Store(int64(offset))
+	p.Clock = clock.New(p.cfg)
+	p.Serve(p)
+}
+
+func (p *peer) run(t *testing.T) {
+	ctx, stop := context.WithCancel(t.Context())
+	p.stop = stop
+	go p.Run(ctx)
 }
 
 // start runs one peer for each offset. The first ones are the voters.
@@ -42,15 +64,14 @@ func start(t *testing.T, voters int, offsets ...time.Duration) (list []*peer) {
 	var ids []string
 	for i, offset := range offsets {
 		p, id := &peer{all: all}, fmt.Sprint("nexus-", i)
-		p.offset.Store(int64(offset))
-		p.Clock = clock.New(clock.Config{ID: id, Voters: func() []string { return ids[:voters] },
+		p.cfg = clock.Config{ID: id, Voters: func() []string { return ids[:voters] },
 			Local:  func() time.Time { return time.Now().Add(time.Duration(p.offset.Load())) },
-			Logger: slog.New(slog.DiscardHandler)})
-		p.Serve(p)
+			Logger: slog.New(slog.DiscardHandler)}
+		p.reset(offset)
 		all[id], ids, list = p, append(ids, id), append(list, p)
 	}
 	for _, p := range list {
-		go p.Run(t.Context())
+		p.run(t)
 	}
 	synctest.Wait()
 	return list
@@ -146,5 +167,57 @@ func TestTimesStayInOrder(t *testing.T) {
 		}
 		<-time.After(2 * time.Second)
 		wantTime(t, p, 0)
+	})
+}
+
+// One voter is down, and another restarts with a wrong clock. It dates by the time that the third carries,
+// but sets no deadlines by it.
+func TestRestartTakesOverTheCarriedTime(t *testing.T) {
+	for _, offset := range []time.Duration{15 * time.Minute, -45 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			list := start(t, 3, 0, 0, 0)
+			list[2].isDown.Store(true)
+			list[1].offset.Store(int64(year)) // its wall clock is not what it carries
+			for _, p := range list[:2] {      // the second takes the time back from the first
+				p.reset(offset)
+				p.run(t)
+				if !p.IsKnown(t.Context()) || !p.Now().Equal(time.Now()) {
+					t.Errorf("offset %v: now is %v, want %v", offset, p.Now(), time.Now())
+				}
+				if _, err := p.Agreed(t.Context()); !errors.Is(err, clock.ErrNoMajority) {
+					t.Errorf("offset %v: a carried time counts as a majority: %v", offset, err)
+				}
+				offset *= 2
+			}
+		})
+	}
+}
+
+func TestCarriedTimeReplacesNoKnownTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := start(t, 3, 0, 0, 0)
+		list[2].isDown.Store(true)
+		list[1].cfg.Voters = func() []string { return []string{list[1].cfg.ID} } // it confirms its own clock
+		list[1].reset(year)
+		list[1].run(t)
+		<-time.After(time.Minute)
+		if now := list[0].Now(); !now.Equal(time.Now()) {
+			t.Errorf("now is %v", now)
+		}
+	})
+}
+
+func TestTimeIsUnknownUntilAMajorityAgrees(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := start(t, 3, time.Hour, 0, year)
+		<-time.After(time.Minute)
+		if list[0].IsKnown(t.Context()) {
+			t.Error("three different clocks give a known time")
+		}
+		list[2].offset.Store(0)
+		<-time.After(time.Minute)
+		if !list[0].IsKnown(t.Context()) {
+			t.Error("the time stays unknown")
+		}
 	})
 }

@@ -179,7 +179,7 @@ func (n *Node) makeServices() (err error) {
 		LogBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Door: n.store, Link: link, Leader: n.leaderArchive,
 		AuditEvery: n.cfg.AuditArchiveEvery, RotateAudit: n.audit.Rotate,
 		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.clock.Now, Logger: n.log,
-		Rehearsal: n.cfg.Rehearsal})
+		IsTimeKnown: n.clock.IsKnown, Rehearsal: n.cfg.Rehearsal})
 	n.search = search.New(search.Config{Dir: n.cfg.auditDir(), Link: link, Members: n.memberIDs, Replica: n.replica,
 		Keys: replica.Keys{Seal: n.seal}, Archive: n.backup, Incarnation: n.incarnation,
 		IsReconciled: n.anchor.IsReconciled, Turns: new(turns.Turns)})

@@ -68,11 +68,13 @@ type Header struct {
 	Peer        string // peer that made the object; for an audit log, the peer that wrote the log
 	Created     time.Time
 	Previous    [32]byte // snapshot: SHA-256 of the previous snapshot's object; zero if unknown
+	// Unconfirmed means that the peer did not know the time of the cluster, so Created may be wrong.
+	Unconfirmed bool
 }
 
 func (h Header) encode() ([]byte, error) {
 	pb := &archivepb.Header{Kind: kinds[h.Kind], ClusterId: h.Cluster[:], Incarnation: h.Incarnation, First: h.First, Last: h.Last, Term: h.Term,
-		Level: h.Level, Peer: h.Peer, Created: h.Created.UnixNano()}
+		Level: h.Level, Peer: h.Peer, Created: h.Created.UnixNano(), Unconfirmed: h.Unconfirmed}
 	if h.Kind == Snapshot {
 		pb.DataHash, pb.AllHash = h.Data[:], h.All[:]
 		if h.Previous != [32]byte{} {
@@ -144,6 +146,7 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 		return h, nil, err
 	}
 	h = Header{Incarnation: pb.Incarnation, First: pb.First, Last: pb.Last, Term: pb.Term, Level: pb.Level, Peer: pb.Peer, Created: time.Unix(0, pb.Created).UTC()}
+	h.Unconfirmed = pb.Unconfirmed
 	for kind, number := range kinds {
 		if number == pb.Kind {
 			h.Kind = kind

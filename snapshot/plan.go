@@ -16,8 +16,8 @@ var (
 	ErrNothing = errors.New("snapshot: the archive holds no snapshot to begin with")
 	// ErrNoKeyring means that the archive has no keyring, so no other object can be decrypted.
 	ErrNoKeyring = errors.New("snapshot: the archive holds no keyring")
-	// ErrTimes means that a wrong clock has dated objects, so that a time selects no certain state.
-	ErrTimes = errors.New("snapshot: the times in the archive contradict each other; give an index instead")
+	// ErrTimes means that objects have wrong or unconfirmed dates, so that a time selects no certain state.
+	ErrTimes = errors.New("snapshot: the times in the archive are not reliable; give an index instead")
 )
 
 // GapError reports that the log in the archive does not reach the requested index.
@@ -191,27 +191,50 @@ func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, 
 	slices.SortStableFunc(objects, func(x, y Item) int {
 		return cmp.Or(cmp.Compare(x.Last, y.Last), x.Modified.Compare(y.Modified))
 	})
-	var failed error
-	at, _ := slices.BinarySearchFunc(objects, when, func(i Item, when time.Time) int {
-		h, err := a.Head(ctx, i)
-		if failed == nil {
-			failed = err
-		}
-		if err != nil || h.Created.After(when) {
-			return 1
-		}
-		return -1
-	})
-	if failed == nil {
-		failed = a.checkTimes(ctx, objects, at, when)
+	at, err := a.countUntil(ctx, objects, when)
+	if err == nil {
+		err = a.checkTimes(ctx, objects, at, when)
 	}
 	switch {
-	case failed != nil:
-		return 0, failed
+	case err != nil:
+		return 0, err
 	case at == 0:
 		return 0, fmt.Errorf("%w (of %s or before)", ErrNothing, when.Format(time.RFC3339))
 	}
 	return objects[at-1].Last, nil
+}
+
+// countUntil returns the number of objects that were made until when. It searches by confirmed dates only,
+// and returns ErrTimes if the state at that time depends on an object with another date.
+func (a *Archive) countUntil(ctx context.Context, objects []Item, when time.Time) (int, error) {
+	// objects[:low] are until when, objects[high:later] are unconfirmed, and objects[later:] are after when.
+	low, high, later := 0, len(objects), len(objects)
+	for low < high {
+		middle := (low + high) / 2
+		at, h := middle, Header{}
+		for ; at < high; at++ {
+			var err error
+			if h, err = a.Head(ctx, objects[at]); err != nil {
+				return 0, err
+			}
+			if !h.Unconfirmed {
+				break
+			}
+		}
+		switch {
+		case at == high:
+			high = middle
+		case h.Created.After(when):
+			high, later = middle, at
+		default:
+			low = at + 1
+		}
+	}
+	if later > low && (low == 0 || objects[later-1].Last > objects[low-1].Last) {
+		return 0, fmt.Errorf("%w (no majority of the voters confirmed the dates of indexes %d to %d)",
+			ErrTimes, cmp.Or(objects[low].First, objects[low].Last), objects[later-1].Last)
+	}
+	return low, nil
 }
 
 // maxStoreSkew is the largest difference between the clocks of a store and a cluster that is ignored.
@@ -231,7 +254,7 @@ func (a *Archive) checkTimes(ctx context.Context, objects []Item, at int, when t
 		return nil
 	}
 	h, err := a.Head(ctx, objects[first])
-	if err == nil && h.Created.After(late) {
+	if err == nil && !h.Unconfirmed && h.Created.After(late) {
 		err = fmt.Errorf("%w (index %d is dated after index %d)", ErrTimes, h.Last, objects[at-1].Last)
 	}
 	return err

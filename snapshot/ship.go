@@ -59,6 +59,9 @@ type ShipperConfig struct {
 	Known  func() uint64
 	Logger *slog.Logger
 	Now    func() time.Time
+	// IsTimeKnown reports whether Now is the time of the cluster. If not, objects are marked as
+	// Unconfirmed. Once true, it must stay true. Optional.
+	IsTimeKnown func(context.Context) bool
 }
 
 // Shipping is the status of a Shipper.
@@ -330,7 +333,7 @@ func (s *Shipper) ship(ctx context.Context, at uint64) (uint64, error) {
 		if through == at {
 			return at, nil
 		}
-		h := s.header(Header{First: at + 1, Last: through})
+		h := s.header(ctx, Header{First: at + 1, Last: through})
 		if len(list) > 0 {
 			h.Term = list[len(list)-1].Term
 		}
@@ -352,7 +355,8 @@ func (s *Shipper) noticed(item Item) {
 	}
 }
 
-func (s *Shipper) header(h Header) Header {
+func (s *Shipper) header(ctx context.Context, h Header) Header {
+	h.Unconfirmed = s.cfg.IsTimeKnown != nil && !s.cfg.IsTimeKnown(ctx) // before Now is read
 	h.Cluster, h.Incarnation, h.Peer, h.Created = s.cfg.Cluster, s.cfg.Incarnation, s.cfg.Peer, s.cfg.Now()
 	return h
 }
@@ -368,7 +372,8 @@ func (s *Shipper) shipKeyring(ctx context.Context) error {
 	if there || len(sealState) == 0 {
 		return nil
 	}
-	if _, err := s.cfg.Archive.PutKeyring(ctx, s.header(Header{Last: index}), s.cfg.Cipher, sealState); err != nil && !errors.Is(err, ErrExists) {
+	h := s.header(ctx, Header{Last: index})
+	if _, err := s.cfg.Archive.PutKeyring(ctx, h, s.cfg.Cipher, sealState); err != nil && !errors.Is(err, ErrExists) {
 		return err
 	}
 	s.mu.Lock()
@@ -434,7 +439,7 @@ func (s *Shipper) put(ctx context.Context, h Header, write func(io.Writer) error
 	if h.Level == 0 {
 		return Item{}, fmt.Errorf("snapshot: there is no state to archive yet")
 	}
-	item, _, err := s.cfg.Archive.PutSnapshot(ctx, s.header(h), s.cfg.Cipher, write, s.shipKeyring)
+	item, _, err := s.cfg.Archive.PutSnapshot(ctx, s.header(ctx, h), s.cfg.Cipher, write, s.shipKeyring)
 	if err != nil && !errors.Is(err, ErrExists) {
 		return Item{}, err
 	}

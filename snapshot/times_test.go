@@ -1,6 +1,7 @@
 package snapshot_test
 
 import (
+	"context"
 	"errors"
 	"io"
 	"testing"
@@ -61,6 +62,38 @@ func TestRetentionNeedsBothClocks(t *testing.T) {
 		_, drop, err := a.Retain(ctx, list, snapshot.Retention{Daily: 2}, map[string]bool{list[4].Name: true})
 		if err != nil || len(drop) != 2 || drop[0].Last != 1 || drop[1].Last != 3 {
 			t.Errorf("dropped %v, %v", drop, err)
+		}
+	}
+}
+
+// A date that no majority has confirmed selects no state, even if the store cannot contradict it.
+func TestIndexAtRefusesUnconfirmedTimes(t *testing.T) {
+	t.Parallel()
+	const count = 5
+	for unknown := range 1 << count { // bit i: index i+1 has an unconfirmed date
+		isKnown := func(index int) bool { return index < 1 || index > count || unknown>>(index-1)&1 == 0 }
+		a, l := snapshot.New(newMemory(), "", t.TempDir()), new(log)
+		for index := 1; index <= count; index++ {
+			l.grow(1)
+			made := hour(index)
+			if !isKnown(index) {
+				made = hour(count - index)
+			}
+			must[snapshot.Item](t)(shipper(a, l, func(c *snapshot.ShipperConfig) {
+				c.Now = func() time.Time { return made }
+				c.IsTimeKnown = func(context.Context) bool { return isKnown(index) }
+			}).Save(ctx))
+		}
+		list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+		for i := range list {
+			list[i].Modified = hour(99)
+		}
+		for index := range count + 1 {
+			got, err := a.IndexAt(ctx, list, 0, hour(index).Add(time.Minute))
+			isCertain := isKnown(index) && isKnown(index+1)
+			if errors.Is(err, snapshot.ErrTimes) == isCertain || isCertain && got != uint64(index) {
+				t.Errorf("unconfirmed %05b, after index %d: index %d, %v", unknown, index, got, err)
+			}
 		}
 	}
 }

@@ -98,6 +98,7 @@ type Header struct {
 	Peer          string                 `protobuf:"bytes,10,opt,name=peer,proto3" json:"peer,omitempty"`                        // that made it; audit: whose log it is
 	Created       int64                  `protobuf:"varint,11,opt,name=created,proto3" json:"created,omitempty"`                 // Unix nanoseconds by that peer's clock: for people, and for the choice of a point in time
 	Previous      []byte                 `protobuf:"bytes,12,opt,name=previous,proto3" json:"previous,omitempty"`                // snapshot: SHA-256 of the newest snapshot object that its maker knew; empty: none
+	Unconfirmed   bool                   `protobuf:"varint,13,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`         // created is by one machine's clock, and must not choose a point in time
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -214,6 +215,13 @@ func (x *Header) GetPrevious() []byte {
 		return x.Previous
 	}
 	return nil
+}
+
+func (x *Header) GetUnconfirmed() bool {
+	if x != nil {
+		return x.Unconfirmed
+	}
+	return false
 }
 
 // Entry is one record of a segment, behind its length as a varint.
@@ -395,7 +403,7 @@ var File_snapshot_internal_archivepb_archive_proto protoreflect.FileDescriptor
 
 const file_snapshot_internal_archivepb_archive_proto_rawDesc = "" +
 	"\n" +
-	")snapshot/internal/archivepb/archive.proto\x12\x13spikeha.snapshot.v1\"\xce\x02\n" +
+	")snapshot/internal/archivepb/archive.proto\x12\x13spikeha.snapshot.v1\"\xf0\x02\n" +
 	"\x06Header\x12-\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x19.spikeha.snapshot.v1.KindR\x04kind\x12\x1d\n" +
 	"\n" +
@@ -410,7 +418,8 @@ const file_snapshot_internal_archivepb_archive_proto_rawDesc = "" +
 	"\x04peer\x18\n" +
 	" \x01(\tR\x04peer\x12\x18\n" +
 	"\acreated\x18\v \x01(\x03R\acreated\x12\x1a\n" +
-	"\bprevious\x18\f \x01(\fR\bprevious\"E\n" +
+	"\bprevious\x18\f \x01(\fR\bprevious\x12 \n" +
+	"\vunconfirmed\x18\r \x01(\bR\vunconfirmed\"E\n" +
 	"\x05Entry\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x12\n" +
