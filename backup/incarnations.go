@@ -3,7 +3,6 @@ package backup
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/client"
@@ -120,14 +119,7 @@ func (b *Backup) checkFork(ctx context.Context, archive *snapshot.Archive) error
 	if err != nil {
 		return err
 	}
-	return archive.CheckFork(ctx, forkEvidence(ours, findings))
-}
-
-// forkEvidence returns the objects that can show a fork. Keyrings count even if their names are not
-// authentic, because an older incarnation may have made keys that the newest one does not know.
-func forkEvidence(ours []snapshot.Item, findings snapshot.Findings) []snapshot.Item {
-	rings, _ := snapshot.Keyrings(findings.Forged)
-	return slices.Concat(ours, rings)
+	return archive.CheckFork(ctx, ours, findings.Forged)
 }
 
 func (b *Backup) supersededAlarm(a *client.ArchiveStatus) client.Alarm {

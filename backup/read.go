@@ -120,8 +120,11 @@ func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err
 	if rings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
 		return list, rings, err
 	}
-	// After a fork, the newest keyring lacks the keys that the other incarnation has made since.
-	if err = r.Archive.CheckFork(ctx, list); errors.As(err, new(*snapshot.ForkError)) {
+	// After a fork, the newest keyring lacks the keys that the other incarnation has made since. No key is
+	// open yet, so all objects of older incarnations are unknown.
+	last := snapshot.NewestIncarnation(list)
+	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.Item) bool { return i.Incarnation < last })
+	if err = r.Archive.CheckFork(ctx, newer, list); errors.As(err, new(*snapshot.ForkError)) {
 		var own, others []snapshot.Item
 		for _, i := range rings {
 			if i.Incarnation == r.Incarnation {
@@ -234,7 +237,7 @@ func (r *Reading) unseal(ctx context.Context) (opened, error) {
 // openWith is open with the given keys.
 func (r Reading) openWith(ctx context.Context, o opened) (*archivedState, error) {
 	if r.Incarnation == 0 {
-		if err := r.Archive.CheckFork(ctx, forkEvidence(o.list, o.findings)); err != nil {
+		if err := r.Archive.CheckFork(ctx, o.list, o.findings.Forged); err != nil {
 			return nil, err
 		}
 	}

@@ -247,7 +247,7 @@ func (r *liveRestore) planAll(ctx context.Context, target client.RestoreArchiveR
 		newest := time.Unix(0, d.Newest).UTC()
 		r.plan.NewestChange = &newest
 	}
-	r.plan.Code = restoreCode(r.plan, r.state, nil)
+	r.plan.Code = restoreCode(r.plan, r.state, "")
 	size, _ := view.Size()
 	if _, limit := r.live.Size(); size > limit {
 		return &secret.Error{Code: secret.CodeFull, Message: fmt.Sprintf("what the archive holds, %d bytes, is over the limit of this cluster's state, %d: raise state_limit_bytes first; nothing was changed", size, limit)}
@@ -256,15 +256,14 @@ func (r *liveRestore) planAll(ctx context.Context, target client.RestoreArchiveR
 }
 
 // restoreCode returns the code of a plan. The code includes the generation of the seal, which
-// changes with each restore and each seal. So a code is valid only until then. It also
-// includes the selection, so that the code for one secret never confirms a restore of everything.
-func restoreCode(p client.RestorePlan, st seal.State, only *client.Selection) string {
+// changes with each restore and each seal. So a code is valid only until then. selection is empty
+// for a restore of everything. Otherwise it describes the selected secrets and their current versions,
+// so that the code confirms no other writes than the planned ones.
+func restoreCode(p client.RestorePlan, st seal.State, selection string) string {
 	h := sha256.New()
 	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n", st.Cluster.ID, st.Cluster.Incarnation, st.Generation,
 		p.Incarnation, p.Index, p.Snapshot, p.DataHash, p.Secrets, p.Versions, p.Policies)
-	if only != nil {
-		fmt.Fprintf(h, "%q %q\n", only.Path, only.Prefix)
-	}
+	h.Write([]byte(selection))
 	return fmt.Sprintf("%d-%d-%x", p.Incarnation, p.Index, h.Sum(nil)[:10])
 }
 

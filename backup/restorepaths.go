@@ -25,8 +25,9 @@ import (
 type PutFunc = func(ctx context.Context, path string, values secret.Values, expect secret.Version) error
 
 // RestoreSecrets plans a restore of the secrets that q.Only selects. With the code of that plan, it
-// writes them with put, in the order of their paths. It skips secrets that have their archived value
-// already, so the same request completes an interrupted one.
+// writes them with put, in the order of their paths. The code is refused once a selected secret has
+// changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
+// that have their archived value already.
 func (b *Backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest, put PutFunc,
 	progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
@@ -50,7 +51,7 @@ func (b *Backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequ
 		return r.plan, err
 	}
 	if subtle.ConstantTimeCompare([]byte(r.plan.Code), []byte(q.Confirm)) != 1 {
-		return plan, errPlanOutdated
+		return plan, errSelectionOutdated
 	}
 	for i, w := range writes {
 		progress(client.RestoreLine{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
@@ -61,6 +62,10 @@ func (b *Backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequ
 	r.plan.RestoredAt = b.replica.View().Index()
 	return r.plan, nil
 }
+
+var errSelectionOutdated = restoreConflict("plan_outdated", "the code is not that of the plan as it would be now: "+
+	"a selected secret has changed since (also by a restore with this code), keys were sealed, or the plan had "+
+	"another --path or --prefix; this request changed nothing: make a new plan, without --confirm")
 
 // secretWrite is one secret that a restore writes.
 type secretWrite struct {
@@ -73,7 +78,7 @@ type secretWrite struct {
 // describes them in the plan.
 func (r *liveRestore) selectSecrets(only client.Selection) (writes []secretWrite, err error) {
 	p := &r.plan
-	p.Only, p.Code = &only, restoreCode(*p, r.state, &only)
+	var compared []string // current state of each selected secret
 	for archived := range r.opened.machine.View().Secrets() {
 		path, err := r.pathOf(archived)
 		if err != nil {
@@ -88,8 +93,11 @@ func (r *liveRestore) selectSecrets(only client.Selection) (writes []secretWrite
 			continue
 		}
 		current, _ := r.live.Secret(fsm.Token(archived.Token))
+		expect, newest := secret.Version(fsm.NextVersion(current)-1), newestVersion(current)
+		// The time tells a version from one with the same number before a purge.
+		compared = append(compared, fmt.Sprintf("%x %d %t %d", archived.Token, expect, newest != nil, newest.GetCreated()))
 		switch {
-		case newestVersion(current) == nil:
+		case newest == nil:
 			p.SecretNames.Appear = append(p.SecretNames.Appear, path)
 		case r.hasSameValue(archived, current):
 			p.Unchanged++
@@ -97,13 +105,15 @@ func (r *liveRestore) selectSecrets(only client.Selection) (writes []secretWrite
 		default:
 			p.SecretNames.Change = append(p.SecretNames.Change, path)
 		}
-		writes = append(writes, secretWrite{path, archived, secret.Version(fsm.NextVersion(current) - 1)})
+		writes = append(writes, secretWrite{path, archived, expect})
 	}
 	if len(writes)+p.Unchanged == 0 {
 		return nil, &secret.Error{Code: secret.CodeNotFound, Reason: "nothing_selected", Message: fmt.Sprintf(
 			"the archived state of index %d has no such secret, or only deleted ones; nothing was changed: "+
 				"choose an earlier state with --at", p.Index)}
 	}
+	slices.Sort(compared)
+	p.Only, p.Code = &only, restoreCode(*p, r.state, fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
 	names := &p.SecretNames
 	p.SecretChanges = client.RecordChanges{Appear: uint64(len(names.Appear)), Change: uint64(len(names.Change))}
 	names.Appear, names.Change = firstNames(names.Appear), firstNames(names.Change)
@@ -170,7 +180,7 @@ func stoppedAt(written, total int, err error) error {
 	if known := (*secret.Error)(nil); errors.As(err, &known) {
 		why = known.Message
 	}
-	e.Message = fmt.Sprintf("it stopped after %d of %d secrets (%s); the same command writes the rest",
+	e.Message = fmt.Sprintf("it stopped after %d of %d secrets (%s); make a new plan for the rest, without --confirm",
 		written, total, why)
 	return e
 }

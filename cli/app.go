@@ -80,7 +80,10 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 	defer parsed()
 	app := newApp(in, out, errOut)
 	beforeActions(app.Commands, parsed)
-	err := app.RunContext(ctx, append([]string{"spikectl"}, arrange(app, args)...))
+	args, err := arrange(app, args)
+	if err == nil {
+		err = app.RunContext(ctx, append([]string{"spikectl"}, args...))
+	}
 	if err == nil {
 		return ExitOK
 	}

@@ -9,9 +9,12 @@ import (
 // arrange allows flags at any position, as in "secret get PATH --version 2" and "status
 // --format json". The library expects the flags of each command directly after its name. A flag
 // belongs to the innermost command that knows it. Everything after "--" is an argument.
-func arrange(app *cli.App, args []string) []string {
+//
+// It returns a usage error if a flag for one value gets different ones, because the library would
+// silently use the last.
+func arrange(app *cli.App, args []string) ([]string, error) {
 	if len(args) > 0 && args[len(args)-1] == "--generate-bash-completion" {
-		return args // the library looks for it at the end
+		return args, nil // the library looks for it at the end
 	}
 	type level struct {
 		name  string
@@ -21,6 +24,7 @@ func arrange(app *cli.App, args []string) []string {
 	levels := []level{{flags: append([]cli.Flag{cli.HelpFlag}, app.Flags...)}}
 	commands := app.Commands
 	var arguments []string
+	values := map[cli.Flag]string{}
 	for i := 0; i < len(args); i++ {
 		arg := args[i]
 		if arg == "--" {
@@ -36,7 +40,7 @@ func arrange(app *cli.App, args []string) []string {
 			}
 			continue
 		}
-		name, _, hasValue := strings.Cut(strings.TrimLeft(arg, "-"), "=")
+		name, value, hasValue := strings.Cut(strings.TrimLeft(arg, "-"), "=")
 		at := len(levels) - 1
 		var flag cli.Flag
 		for k := at; k >= 0 && flag == nil; k-- {
@@ -48,6 +52,13 @@ func arrange(app *cli.App, args []string) []string {
 		if _, boolean := flag.(*cli.BoolFlag); flag != nil && !boolean && !hasValue && i+1 < len(args) {
 			i++
 			levels[at].given = append(levels[at].given, args[i])
+			value, hasValue = args[i], true
+		}
+		if hasValue && takesOneValue(flag) {
+			if earlier, given := values[flag]; given && earlier != value {
+				return nil, usage("--%s takes one value, and was given several: give it once", flag.Names()[0])
+			}
+			values[flag] = value
 		}
 	}
 	var out []string
@@ -60,7 +71,16 @@ func arrange(app *cli.App, args []string) []string {
 	if len(arguments) > 0 {
 		out = append(append(out, "--"), arguments...)
 	}
-	return out
+	return out, nil
+}
+
+// takesOneValue reports whether a second value of the flag would replace the first.
+func takesOneValue(flag cli.Flag) bool {
+	switch flag.(type) {
+	case nil, *cli.StringSliceFlag, *cli.GenericFlag:
+		return false
+	}
+	return true
 }
 
 func find(commands []*cli.Command, name string) *cli.Command {

@@ -42,8 +42,27 @@ func TestArrangeLetsFlagsStandAnywhere(t *testing.T) {
 		{"nonsense --format json", "--format json -- nonsense"},
 	} {
 		app := newApp(nil, io.Discard, io.Discard)
-		if got := strings.Join(arrange(app, strings.Fields(test.given)), " "); got != test.want {
-			t.Errorf("%q became %q, want %q", test.given, got, test.want)
+		arranged, err := arrange(app, strings.Fields(test.given))
+		if got := strings.Join(arranged, " "); err != nil || got != test.want {
+			t.Errorf("%q became %q, %v, want %q", test.given, got, err, test.want)
+		}
+	}
+}
+
+// No value of a flag is silently dropped.
+func TestRepeatedFlags(t *testing.T) {
+	t.Parallel()
+	for given, refused := range map[string]bool{
+		"snapshot restore --live --path a --path b":    true,
+		"snapshot restore --live --path=a --path b":    true,
+		"secret get --version 1 a --version=2":         true,
+		"status -f json --format yaml":                 true,
+		"status -f json -f json":                       false,
+		"snapshot verify --share a --share b":          false,
+		"run --secret a -- tool --format a --format b": false,
+	} {
+		if _, err := arrange(newApp(nil, io.Discard, io.Discard), strings.Fields(given)); (err != nil) != refused {
+			t.Errorf("%s: %v", given, err)
 		}
 	}
 }
@@ -54,7 +73,10 @@ func TestArrangeKeepsEveryWord(t *testing.T) {
 	words := rapid.SampledFrom([]string{"secret", "get", "put", "status", "dev", "up", "-f", "json", "--version", "1", "--yes", "a/b", "-", "--x=y", "-q"})
 	rapid.Check(t, func(t *rapid.T) {
 		given := rapid.SliceOfN(words, 0, 8).Draw(t, "args")
-		got := arrange(newApp(nil, io.Discard, io.Discard), given)
+		got, err := arrange(newApp(nil, io.Discard, io.Discard), given)
+		if err != nil {
+			return // a flag with several values
+		}
 		count := func(list []string) map[string]int {
 			m := map[string]int{}
 			for _, w := range list {

@@ -33,7 +33,8 @@ const restoreDescription = "Without --live: makes the data directory of the firs
 	"With --live: puts secrets and policies as they were (--at, --incarnation) in the place of the present ones of a running cluster. The first\n" +
 	"call changes nothing: it verifies the archive, shows what would vanish, appear and change, and prints a code. The second, with\n" +
 	"--confirm CODE, does it, for all peers at once or not at all. An interrupted one is run again with the same code: what was done is not done twice.\n" +
-	"With --path or --prefix, in both calls, only those secrets get their archived values, as new versions."
+	"With --path or --prefix, in both calls, only those secrets get their archived values, as new versions. That code is refused\n" +
+	"once one of them has changed, so it works once. After an interruption, make a new plan: it has the rest."
 
 // atFlag reads --at: an index or a time.
 func atFlag(c *cli.Context) (index uint64, when time.Time, err error) {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -20,8 +21,13 @@ import (
 // trySpikectl runs a command as the superuser at the first peer, and returns all its output.
 func trySpikectl(c *nodetest.Cluster, args ...string) (output string, status int) {
 	var out, errs safeBuffer // a slow command prints a note from another goroutine
-	global := []string{"--socket", c.Socket(nodetest.Role("superuser")), "--address", c.Address(0),
-		"--trust-root", nodetest.Domain, "--timeout", nodetest.Patience.String()}
+	var global []string
+	for flag, value := range map[string]string{"--socket": c.Socket(nodetest.Role("superuser")),
+		"--address": c.Address(0), "--trust-root": nodetest.Domain, "--timeout": nodetest.Patience.String()} {
+		if !slices.Contains(args, flag) {
+			global = append(global, flag, value)
+		}
+	}
 	status = cli.Main(ctx, append(global, args...), strings.NewReader(""), &out, &errs)
 	return out.String() + errs.String(), status
 }

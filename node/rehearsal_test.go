@@ -235,3 +235,51 @@ func TestTwoClustersInOneArchive(t *testing.T) {
 	production.Start(0)
 	refuses(t, production, 0, "two clusters wrote", "--incarnation")
 }
+
+// Production makes new keys before the second cluster starts, so that one can authenticate nothing that
+// production writes later. Readers still refuse to choose, and retention deletes nothing of production.
+func TestForkAfterRotation(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	archive := archiveOf(t, dir)
+	production := archivingPeer(t, dir)
+	super := production.Client(nodetest.Role("superuser"))
+	put(t, super, "a", "before")
+	shares := recovered(t, production)
+	saveIndex(t, super)
+	reading := backup.Reading{Archive: archive, Shares: shares}
+	stray := emptyPeer(t, dir)
+	_, incarnation, err := node.Restore(ctx, node.Restoring{Reading: reading, DataDir: stray.DataDir(0),
+		ID: "nexus-1", Address: stray.PeerAddress(0), Who: "a test"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	rotate(t, super, "archive")
+	saveIndex(t, super)
+	stray.Start(0)
+	giveShares(t, stray, shares)
+	straySuper := stray.Client(nodetest.Role("superuser"))
+	saveIndex(t, straySuper)
+	put(t, super, "b", "after")
+	saveIndex(t, super)
+
+	if d := drilled(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
+		t.Errorf("the drill of the stray cluster: %+v", d)
+	}
+	if _, err := backup.Verify(ctx, reading); !errors.As(err, new(*snapshot.ForkError)) {
+		t.Errorf("a reader chose: %v", err)
+	}
+	reading.Incarnation = 1
+	if report, err := backup.Verify(ctx, reading); err != nil || report.Secrets != 2 {
+		t.Errorf("production: %+v, %v", report, err)
+	}
+	reading.Incarnation = incarnation
+	report, err := backup.Verify(ctx, reading)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, drop, err := archive.Retain(ctx, report.Objects, snapshot.Retention{Minimum: 1}, map[string]bool{report.Name: true})
+	if err != nil || slices.ContainsFunc(drop, func(i snapshot.Item) bool { return i.Incarnation == 1 }) {
+		t.Errorf("retention drops %v, %v", drop, err)
+	}
+}

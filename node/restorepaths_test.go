@@ -69,9 +69,27 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	if err != nil || !reflect.DeepEqual(plan.SecretNames, want) || plan.Unchanged != 2 || plan.Deleted != 1 {
 		t.Fatalf("%+v, %v", plan, err)
 	}
+	// Each change to a selected secret outdates the code, whether or not the plan writes that secret.
+	for what, change := range map[string]func(){
+		"a write to an unchanged secret": func() { put(t, super, "a/same", "after the plan") },
+		"a write to a changed secret":    func() { put(t, super, "a/changed", "after the plan") },
+		"a deletion":                     func() { must(super.Delete(ctx, "a/purged")) },
+	} {
+		change()
+		if _, err := restore(below, plan.Code); reason(err) != "plan_outdated" {
+			t.Fatalf("confirmed after %s: %v", what, err)
+		}
+		if plan, err = restore(below, ""); err != nil {
+			t.Fatal(err)
+		}
+	}
+	put(t, super, "b/changed", "new") // not selected
 	must(restore(below, plan.Code))
-	if again, err := restore(below, plan.Code); err != nil || again.Unchanged != 4 || again.RestoredAt == 0 {
-		t.Errorf("the same code again: %+v, %v", again, err)
+	if _, err := restore(below, plan.Code); reason(err) != "plan_outdated" {
+		t.Errorf("the same code again: %v", err)
+	}
+	if again, err := restore(below, ""); err != nil || again.Unchanged != 4 {
+		t.Errorf("a new plan: %+v, %v", again, err)
 	}
 	for path, want := range map[string]string{"a/purged": "old", "a/purged-too": "old", "a/changed": "old",
 		"a/new": "new", "b/changed": "new"} {
@@ -79,7 +97,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 			t.Errorf("%s is %q, want %q", path, got, want)
 		}
 	}
-	must(super.Put(ctx, "a/changed", map[string]string{"v": "next"}, ptr(secret.Version(3))))
+	must(super.Put(ctx, "a/changed", map[string]string{"v": "next"}, ptr(secret.Version(4))))
 	if _, _, err := super.Get(ctx, "a/revoked", 0); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Errorf("a deleted secret is back: %v", err)
 	}

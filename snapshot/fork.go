@@ -27,45 +27,118 @@ func (e *ForkError) Error() string {
 // longer counts. A running cluster writes at least the record of its daily drill.
 const forkExpiry = 7 * 24 * time.Hour
 
-// CheckFork returns a *ForkError if an older incarnation in list wrote after the newest one began.
-// list has the objects of one cluster. Other errors: those of Bucket.
+// CheckFork returns a *ForkError if an older incarnation wrote after the newest one began. ours has the
+// objects of one cluster whose names are authentic, and unknown those whose names are not. Other
+// errors: those of Bucket.
 //
-// The times are those in the headers, because a copy of an object has a new time in its store.
-func (a *Archive) CheckFork(ctx context.Context, list []Item) error {
-	newest := NewestIncarnation(list)
-	groups := map[uint64][]Item{}
-	for _, i := range list {
-		if i.Incarnation <= newest && i.Kind != Claim && i.Kind != Audit {
-			groups[i.Incarnation] = append(groups[i.Incarnation], i)
-		}
-	}
-	if len(groups) < 2 {
-		return nil
-	}
-	newer, err := a.activityOf(ctx, slices.Concat(
-		ofEachKind(groups[newest], slices.MinFunc), ofEachKind(groups[newest], slices.MaxFunc)))
+// Unknown objects count if they continue an older incarnation, because that may have made keys that
+// the reader does not have. They never hide an authentic object, and never make an incarnation the
+// newest.
+//
+// The times are those in the headers, because a copy of an object has a new time in its store. For
+// unknown objects, the store's time counts too, because nothing protects their headers.
+func (a *Archive) CheckFork(ctx context.Context, ours, unknown []Item) error {
+	newer, others, err := a.activities(ctx, ours, unknown)
 	if err != nil {
 		return err
 	}
-	delete(groups, newest)
-	for _, incarnation := range slices.Backward(slices.Sorted(maps.Keys(groups))) {
-		older, err := a.activityOf(ctx, ofEachKind(groups[incarnation], slices.MaxFunc))
-		if err != nil {
-			return err
+	for _, older := range others {
+		fork := &ForkError{Older: older.incarnation, Newer: newer.incarnation}
+		switch {
+		case newer.outlived(older):
+			continue
+		case !newer.first.IsZero() && older.last.After(newer.first):
+			fork.OlderWrote, fork.NewerBegan = older.last, newer.first
+		case older.continued && older.lastStored.After(newer.firstStored):
+			fork.OlderWrote, fork.NewerBegan = older.lastStored, newer.firstStored
+		default:
+			continue
 		}
-		// The clocks of the peers and of the store must agree that a fork has expired.
-		expired := newer.last.Sub(older.last) > forkExpiry && newer.stored.Sub(older.stored) > forkExpiry
-		if !newer.first.IsZero() && older.last.After(newer.first) && !expired {
-			return &ForkError{Older: incarnation, Newer: newest, OlderWrote: older.last, NewerBegan: newer.first}
-		}
+		return fork
 	}
 	return nil
 }
 
+// unsuperseded returns the older incarnations of a cluster that may still be in use. ours has its
+// authentic objects. An incarnation is superseded only if ours has its end, and the newest one has
+// written alone for forkExpiry since.
+func (a *Archive) unsuperseded(ctx context.Context, cluster [16]byte, ours []Item) (map[uint64]bool, error) {
+	inUse, newest := map[uint64]bool{}, NewestIncarnation(ours)
+	if !slices.ContainsFunc(ours, func(i Item) bool { return i.Incarnation < newest }) {
+		return inUse, nil
+	}
+	all, err := a.List(ctx, cluster)
+	if err != nil {
+		return nil, err
+	}
+	known := map[string]bool{}
+	for _, i := range ours {
+		known[i.Name] = true
+	}
+	newer, others, err := a.activities(ctx, ours, slices.DeleteFunc(all, func(i Item) bool { return known[i.Name] }))
+	if err != nil {
+		return nil, err
+	}
+	for _, older := range others {
+		inUse[older.incarnation] = older.continued || !newer.outlived(older)
+	}
+	return inUse, nil
+}
+
 // activity is the period in which an incarnation wrote.
 type activity struct {
-	first, last time.Time // by the clocks of its peers; zero if no header is readable
-	stored      time.Time // time of its last object by the store's clock
+	incarnation             uint64
+	first, last             time.Time // by the clocks of its peers; zero if no header is readable
+	firstStored, lastStored time.Time // by the store's clock
+	continued               bool      // unknown objects follow its authentic ones
+}
+
+// outlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
+// the store must agree on that.
+func (p activity) outlived(older activity) bool {
+	return p.last.Sub(older.last) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
+}
+
+// activities returns the activity of the newest incarnation in ours, and those of all older ones in
+// descending order. It reads nothing if there is no older one.
+func (a *Archive) activities(ctx context.Context, ours, unknown []Item) (newer activity, others []activity, err error) {
+	newest := NewestIncarnation(ours)
+	counts := func(i Item) bool { return i.Kind != Claim && i.Kind != Audit }
+	authentic, tails := map[uint64][]Item{}, map[uint64][]Item{}
+	ends := map[uint64]uint64{} // last authentic index of each incarnation up to the newest
+	for _, i := range ours {
+		if counts(i) && i.Incarnation <= newest {
+			authentic[i.Incarnation] = append(authentic[i.Incarnation], i)
+			ends[i.Incarnation] = max(ends[i.Incarnation], i.Last)
+		}
+	}
+	for _, i := range unknown {
+		if counts(i) && i.Incarnation < newest && i.Last >= ends[i.Incarnation] {
+			tails[i.Incarnation] = append(tails[i.Incarnation], i)
+		}
+	}
+	older := slices.AppendSeq(slices.Collect(maps.Keys(authentic)), maps.Keys(tails))
+	slices.Sort(older)
+	if older = slices.Compact(older); len(older) < 2 {
+		return newer, nil, nil
+	}
+	own := authentic[newest]
+	newer, err = a.activityOf(ctx, newest, own,
+		slices.Concat(ofEachKind(own, slices.MinFunc), ofEachKind(own, slices.MaxFunc)))
+	if err != nil {
+		return newer, nil, err
+	}
+	for _, n := range slices.Backward(older[:len(older)-1]) {
+		last := ofEachKind(authentic[n], slices.MaxFunc)
+		period, err := a.activityOf(ctx, n, slices.Concat(last, tails[n]),
+			slices.Concat(last, ofEachKind(tails[n], slices.MaxFunc)))
+		if err != nil {
+			return newer, nil, err
+		}
+		period.continued = len(tails[n]) > 0
+		others = append(others, period)
+	}
+	return newer, others, nil
 }
 
 // ofEachKind returns the object of each kind that choose selects by position.
@@ -80,9 +153,13 @@ func ofEachKind(list []Item, choose func([]Item, func(x, y Item) int) Item) (cho
 	return chosen
 }
 
-// activityOf reads the headers of these objects. It skips those that are damaged or gone.
-func (a *Archive) activityOf(ctx context.Context, list []Item) (period activity, err error) {
-	for _, i := range list {
+// activityOf takes the store's times from stored, which must not be empty, and the peers' times from the
+// headers of the objects in read. It skips those that are damaged or gone.
+func (a *Archive) activityOf(ctx context.Context, incarnation uint64, stored, read []Item) (activity, error) {
+	byTime := func(x, y Item) int { return x.Modified.Compare(y.Modified) }
+	period := activity{incarnation: incarnation,
+		firstStored: slices.MinFunc(stored, byTime).Modified, lastStored: slices.MaxFunc(stored, byTime).Modified}
+	for _, i := range read {
 		h, err := a.Head(ctx, i)
 		if isAltered(err) || errors.Is(err, ErrNotFound) {
 			continue
@@ -94,7 +171,7 @@ func (a *Archive) activityOf(ctx context.Context, list []Item) (period activity,
 			period.first = h.Created
 		}
 		if h.Created.After(period.last) {
-			period.last, period.stored = h.Created, i.Modified
+			period.last = h.Created
 		}
 	}
 	return period, nil

@@ -2,16 +2,24 @@ package snapshot_test
 
 import (
 	"errors"
+	"io"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// namer names objects without a key. Keyrings need no more of a Cipher.
+// namer names and stores objects without a key.
 type namer struct{ snapshot.Cipher }
 
 func (namer) Tag(string) ([]byte, error) { return make([]byte, 32), nil }
+
+func (namer) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) { return unencrypted{w}, nil }
+
+type unencrypted struct{ io.Writer }
+
+func (unencrypted) Close() error { return nil }
 
 func TestCheckFork(t *testing.T) {
 	t.Parallel()
@@ -52,8 +60,69 @@ func TestCheckFork(t *testing.T) {
 				list = append(list, item, gone)
 			}
 			fork := new(snapshot.ForkError)
-			if err := a.CheckFork(t.Context(), list); err != nil && !errors.As(err, &fork) || fork.Older != c.older {
+			if err := a.CheckFork(t.Context(), list, nil); err != nil && !errors.As(err, &fork) || fork.Older != c.older {
 				t.Errorf("got %v, want a fork with incarnation %d", err, c.older)
+			}
+		})
+	}
+}
+
+// An older incarnation may go on under keys that the reader lacks. Retention deletes its objects only
+// when it has certainly ended.
+func TestForkWithUnknownKeys(t *testing.T) {
+	t.Parallel()
+	type write struct {
+		incarnation, index uint64
+		hour, stored       int // by the peer's clock, and by the store's
+		unknown            bool
+	}
+	const week = 200 // hours, a little more
+	for name, c := range map[string]struct {
+		writes        []write
+		fork, deletes bool
+	}{
+		"just restored":           {},
+		"alone for a week":        {writes: []write{{2, 101, week, week, false}}, deletes: true},
+		"a week by one clock":     {writes: []write{{2, 101, week, 6, false}}},
+		"authentic":               {writes: []write{{1, 11, 6, 6, false}}, fork: true},
+		"unknown":                 {writes: []write{{1, 11, 6, 6, true}}, fork: true},
+		"unknown, a slow clock":   {writes: []write{{1, 11, 2, 6, true}}, fork: true},
+		"unknown, in a copy":      {writes: []write{{1, 11, 6, 2, true}}, fork: true},
+		"unknown, ended before":   {writes: []write{{1, 11, 2, 2, true}}},
+		"unknown, ended long ago": {writes: []write{{1, 11, 6, 6, true}, {2, 101, week, week, false}}},
+		"unknown, not the end":    {writes: []write{{1, 3, 6, 6, true}, {2, 101, week, week, false}}, deletes: true},
+		"a forgery hides nothing": {writes: []write{{1, 11, 6, 6, true}, {1, 99, 0, 7, true}}, fork: true},
+		"unknown, in the newest":  {writes: []write{{2, 101, 6, 6, true}, {3, 200, 7, 7, true}}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir, err := snapshot.NewDirectory(t.TempDir())
+			if err != nil {
+				t.Fatal(err)
+			}
+			a := snapshot.New(dir, "", "")
+			at := func(hour int) time.Time { return time.Date(2030, 1, 1, hour, 0, 0, 0, time.UTC) }
+			var ours, unknown []snapshot.Item
+			verified := map[string]bool{}
+			for _, w := range append([]write{{1, 5, 0, 0, false}, {1, 10, 1, 1, false}, {2, 100, 5, 5, false}}, c.writes...) {
+				h := snapshot.Header{Cluster: [16]byte{1}, Incarnation: w.incarnation, Last: w.index, Level: 1,
+					Peer: "a", Created: at(w.hour)}
+				item, _, err := a.PutSnapshot(t.Context(), h, namer{}, func(io.Writer) error { return nil }, nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				if item.Modified = at(w.stored); w.unknown {
+					unknown = append(unknown, item)
+				} else {
+					ours, verified[item.Name] = append(ours, item), true
+				}
+			}
+			if err := a.CheckFork(t.Context(), ours, unknown); errors.As(err, new(*snapshot.ForkError)) != c.fork {
+				t.Errorf("got %v, want a fork: %t", err, c.fork)
+			}
+			_, drop, err := a.Retain(t.Context(), ours, snapshot.Retention{Minimum: 1}, verified)
+			older := func(i snapshot.Item) bool { return i.Incarnation == 1 }
+			if err != nil || slices.ContainsFunc(drop, older) != c.deletes {
+				t.Errorf("retention drops %v, %v", drop, err)
 			}
 		})
 	}

@@ -63,8 +63,35 @@ func Retain(list []Item, policy Retention, verified map[string]bool) (keep, drop
 
 // Retain is like the function Retain, but no single clock decides. It keeps an object if the policy keeps it
 // by the times of the store, or by the times that the cluster wrote into the snapshots. It may read the header
-// of each snapshot. Errors: those of Bucket.
+// of each snapshot. list has the authentic objects. Errors: those of Bucket.
+//
+// It also keeps all objects of an older incarnation, unless that is proven to be superseded: no object
+// outside list continues it, and the newest incarnation has written alone for seven days since.
 func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
+	verified map[string]bool) (keep, drop []Item, err error) {
+	keep, unwanted, err := a.retainByBothClocks(ctx, list, policy, verified)
+	if err != nil {
+		return nil, nil, err
+	}
+	inUse := map[[16]byte]map[uint64]bool{} // by cluster and incarnation
+	for _, item := range unwanted {
+		if inUse[item.Cluster] == nil {
+			ours := slices.DeleteFunc(slices.Clone(list), func(i Item) bool { return i.Cluster != item.Cluster })
+			if inUse[item.Cluster], err = a.unsuperseded(ctx, item.Cluster, ours); err != nil {
+				return nil, nil, err
+			}
+		}
+		if inUse[item.Cluster][item.Incarnation] {
+			keep = append(keep, item)
+		} else {
+			drop = append(drop, item)
+		}
+	}
+	slices.SortFunc(keep, func(x, y Item) int { return cmp.Compare(x.Name, y.Name) })
+	return keep, drop, nil
+}
+
+func (a *Archive) retainByBothClocks(ctx context.Context, list []Item, policy Retention,
 	verified map[string]bool) (keep, drop []Item, err error) {
 	byStore, rest := Retain(list, policy, verified)
 	if len(rest) == 0 || policy == (Retention{Minimum: policy.Minimum}) { // other times would change nothing

@@ -106,8 +106,11 @@ const maxRestoreLine = 64 << 20
 // If a peer fails, the Client asks another one. A restore is never carried out twice under the
 // same code. CodeConflict means that the restore is impossible now, or that the plan is
 // outdated. Its Reason and message say more, and nothing was changed. After CodeUnknown, repeat
-// the call with the same code. A restore with Only may stop halfway, with the Reason
-// "restore_incomplete"; the same call then writes the rest.
+// the call with the same code.
+//
+// With Only, the code is outdated once a selected secret has changed, also by the restore itself. Such
+// a restore may stop halfway, with the Reason "restore_incomplete" or with CodeUnknown. A new plan then
+// has the rest.
 func (c *Client) RestoreArchive(ctx context.Context, q RestoreArchiveRequest, progress func(RestoreLine)) (RestorePlan, error) {
 	body, err := secret.EncodeJSON(q)
 	if err != nil {
@@ -118,19 +121,26 @@ func (c *Client) RestoreArchive(ctx context.Context, q RestoreArchiveRequest, pr
 	}
 	patient, cancel := context.WithTimeout(ctx, c.cfg.Patience) // only for finding a peer that accepts it
 	defer cancel()
-	maybe := false
+	maybe, next := false, "ask again with the same code, which says whether it was done"
+	if q.Only != nil {
+		next = "make a new plan, which shows what is left to do"
+	}
 	for try := 0; ; try++ {
 		peer := c.peers[(int(c.prefer.Load())+try)%len(c.peers)]
 		plan, taken, err := c.restoreArchive(ctx, peer, body, progress)
 		if err == nil {
 			return plan, nil
 		}
+		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Reason == "restore_incomplete" {
+			return plan, err // its writes have outdated the code
+		}
 		maybe = maybe || q.Confirm != "" && taken || secret.CodeOf(err) == secret.CodeUnknown
 		switch secret.CodeOf(err) {
 		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeUnknown:
 		case secret.CodeConflict:
 			if maybe { // this peer changed nothing, but an earlier one may still do so
-				err = &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: another peer was at work on it and did not say how it ended; ask again with the same code, which says whether it was done", Cause: err}
+				err = &secret.Error{Code: secret.CodeUnknown, Cause: err,
+					Message: "the outcome is unknown: another peer was at work on it and did not say how it ended; " + next}
 			}
 			return plan, err
 		default:
@@ -138,7 +148,7 @@ func (c *Client) RestoreArchive(ctx context.Context, q RestoreArchiveRequest, pr
 		}
 		if ctx.Err() != nil || !pause(patient, try, len(c.peers)) {
 			if maybe {
-				err = &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: ask again with the same code, which says whether it was done", Cause: err}
+				err = &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: " + next, Cause: err}
 			}
 			return plan, unavailable(err)
 		}
