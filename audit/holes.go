@@ -72,16 +72,19 @@ func holeBefore(path string, earlier []string) (Hole, error) {
 	if !h.Break {
 		last, err := lastRecord(earlier)
 		h.First, h.From = last.Seq+1, last.Time
+		if opening.Seq > firstOf(path) { // the first lines of the file are gone
+			h.Last = opening.Seq - 1
+		}
 		return h, err
 	}
 	// The peer wrote on before it noticed the break, so the cut may be anywhere in the previous file.
 	if len(earlier) > 0 && !strings.HasPrefix(opening.Detail, begunAnew) {
-		earlier = earlier[len(earlier)-1:]
-		previous, err := firstRecord(earlier[0])
+		older, cut := earlier[:len(earlier)-1], earlier[len(earlier)-1]
+		intact, err := lastRecord(older) // a start writes a new first record into a file that was emptied
 		if err != nil {
 			return h, err
 		}
-		h.First, h.From = firstOf(earlier[0]), previous.Time
+		earlier, h.First, h.From = []string{cut}, firstOf(cut), intact.Time
 	}
 	for _, kept := range earlier {
 		if first, last, err := Span(kept); err == nil {

@@ -142,6 +142,14 @@ func (s *site) restartWithout(files []string, reconcile bool) {
 	}
 }
 
+// emptyOpenFile does what logrotate's copytruncate does. The peer writes on at hour 5.
+func (s *site) emptyOpenFile() {
+	_, err := s.log.Anchor()
+	s.must(errors.Join(err, os.Truncate(s.files[3], 0)))
+	s.now = hour(5)
+	s.must(s.log.Append(audit.Record{Op: "secret.get", Caller: "other"}, true))
+}
+
 func (s *site) remove(files ...string) {
 	for _, path := range files {
 		s.must(os.Remove(path))
@@ -173,6 +181,9 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 		"lost before the period": {func(s *site) { s.restartWithout(s.files, true) }, 6, 9, 0, ""},
 		"cut": {func(s *site) { s.restartWithout(s.files[2:], true) }, 0, 9, 1200,
 			"lost 1 3, lost 3 5"},
+		"emptied while open": {func(s *site) { s.emptyOpenFile() }, 4, 4, 0, "damaged -1 3"},
+		"emptied, and restarted": {func(s *site) { s.emptyOpenFile(); s.restartWithout(nil, true) }, 4, 4, 0,
+			"lost 3 5"},
 		"not compared yet": {func(s *site) { s.unconfirmed = true }, 0, 9, 1600, "unconfirmed -1 -1"},
 		"down":             {func(s *site) { s.net.down["a"] = true }, 0, 9, 1200, "silent 3 -1"},
 		"down, and the store lies about times": {func(s *site) {
