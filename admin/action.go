@@ -97,18 +97,25 @@ const minTimeout = 3 * time.Second
 
 // detach returns the context for a change, which ends after limit at the latest. It ignores a caller
 // that leaves, and a timeout below minTimeout. Otherwise the caller could end the wait for the result,
-// and so keep the outcome out of the audit log.
-func detach(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+// and so keep the outcome out of the audit log. Without a leader there is no result to wait for, so the
+// caller learns in its own time that nothing was changed.
+func (a *Admin) detach(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, max(time.Until(deadline), minTimeout))
 	}
-	return context.WithTimeout(context.WithoutCancel(ctx), limit)
+	detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
+	stop := context.AfterFunc(ctx, func() {
+		if a.cfg.LacksLeader != nil && a.cfg.LacksLeader() {
+			cancel()
+		}
+	})
+	return detached, func() { stop(); cancel() }
 }
 
 // operate has the door authorise and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
 func operate[Q, A any](ctx context.Context, a *Admin, r store.Request, rule rule[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
-	ctx, cancel := detach(ctx, cmp.Or(rule.within, patience))
+	ctx, cancel := a.detach(ctx, cmp.Or(rule.within, patience))
 	defer cancel()
 	act := store.Act{Op: rule.op, Roles: rule.roles}
 	var invalid error

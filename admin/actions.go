@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -210,6 +212,9 @@ func aboutSearch(q client.AuditSearchRequest) (string, error) {
 	case q.Identity == "" && q.Path == "":
 		return detail, secret.Invalid("path", "name a path, an identity, or both")
 	case q.Identity != "":
+		if _, err := spiffeid.FromString(q.Identity); err != nil { // it would match no record
+			return detail, secret.Invalid("identity", "give one whole SPIFFE id, such as spiffe://example.org/web")
+		}
 		detail = "identity " + q.Identity + ", " + detail
 	}
 	if !q.Until.IsZero() && q.Until.Before(q.Since) {

@@ -95,6 +95,8 @@ type Config struct {
 	Members Members
 	Auditor Auditor
 	Status  func(context.Context) client.Status
+	// LacksLeader, if set, reports whether this peer knows no leader now.
+	LacksLeader func() bool
 }
 
 // Admin carries out the actions of operators. It is safe for concurrent use.

@@ -257,12 +257,6 @@ func TestSingleFileArchive(t *testing.T) {
 	}
 }
 
-func short(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
-	t.Cleanup(cancel)
-	return ctx
-}
-
 func counted(t *testing.T, a *snapshot.Archive, kind snapshot.Kind) (names []string) {
 	t.Helper()
 	list, err := a.List(ctx, [16]byte{})

@@ -273,7 +273,8 @@ func (n *Node) serve() error {
 	if err != nil {
 		return err
 	}
-	n.api = api.New(api.Config{Store: n.store, Admin: admin.New(admin.Config{Door: n.store, Custody: keys{n.custody, n}, Backup: n.backup, Members: members{n}, Auditor: n.search, Status: n.Status}),
+	n.api = api.New(api.Config{Store: n.store, Admin: admin.New(admin.Config{Door: n.store, Custody: keys{n.custody, n}, Backup: n.backup, Members: members{n}, Auditor: n.search, Status: n.Status,
+		LacksLeader: func() bool { return n.cluster.Status().Leader == "" }}),
 		Domains: n.domains, Logger: n.log.With("part", "api"), Health: n.Health, Draining: n.Draining, Removed: n.cluster.Removed,
 		Changed: n.source.Changed, Shared: shared})
 	config := n.source.Server(func(id spiffeid.ID) error {
