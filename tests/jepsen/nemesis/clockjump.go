@@ -14,6 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/clock"
 	"github.com/spike-ha/spike-ha/tests/harness"
+	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
 // jumps are done in turn. The first one passes the deadline of a version, but not the end of an SVID. After
@@ -43,8 +44,16 @@ func jumpClock(ctx context.Context, t *Target, leader int) (Harm, error) {
 		return Harm{}, err
 	}
 	defer done()
-	put := func(ctx context.Context) error {
-		_, err := direct.Put(ctx, path, map[string]string{"v": "x"}, nil)
+	// The history must have these writes, because the audit logs do.
+	put := func(ctx context.Context) (err error) {
+		t.Recorder.Do(history.Op{Workload: "clock", F: "put", Peer: history.Anybody}, func(op *history.Op) {
+			var made client.ChangeAnswer
+			if made, err = direct.Put(ctx, path, map[string]string{"v": "x"}, nil); err != nil {
+				op.Outcome, op.Error = history.Unknown, err.Error()
+				return
+			}
+			op.Outcome, op.Index, op.Version = history.OK, made.Index, int(made.Version)
+		})
 		return err
 	}
 	if err := put(ctx); err != nil {
