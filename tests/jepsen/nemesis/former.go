@@ -180,7 +180,7 @@ func (a *formerMember) remove(ctx context.Context) error {
 // plantRoster restarts Keeper i, and gives it a share whose roster no member can overtake. It fails when the
 // leader came first.
 func (a *formerMember) plantRoster(ctx context.Context, i int) error {
-	k, err := a.t.keeperClient(i, a.source, 1<<62)
+	k, err := a.t.keeperClient(i, a.source, 1<<30) // a much higher incarnation would be that of a rehearsal
 	if err != nil {
 		return err
 	}
