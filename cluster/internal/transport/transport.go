@@ -35,8 +35,9 @@ type Transport struct {
 	Commit   atomic.Uint64 // greatest index that a leader reported as committed
 
 	wg     sync.WaitGroup // running probes; none begins after Close
-	mu     sync.Mutex     // guards closed
+	mu     sync.Mutex     // guards closed and probe
 	closed bool
+	probe  chan struct{} // result of the probe in flight, or nil
 
 	installs *installs
 	contacts sync.Map // raft.ServerID → *Contact
@@ -141,13 +142,15 @@ func (t *Transport) Contact(id raft.ServerID) *Contact {
 
 // Probe checks that the main loop works. It sends a message with a protocol version that does not
 // exist, which the loop refuses before it looks at anything else. The returned channel is closed
-// when the loop has answered.
+// when the loop has answered. Concurrent callers share one probe, so no probe overtakes another.
 func (t *Transport) Probe() <-chan struct{} {
-	alive := make(chan struct{})
-	answer := make(chan raft.RPCResponse, 1)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.closed {
+	if t.probe != nil {
+		return t.probe
+	}
+	alive, answer := make(chan struct{}), make(chan raft.RPCResponse, 1)
+	if t.probe = alive; t.closed {
 		return alive
 	}
 	t.wg.Go(func() {
@@ -156,6 +159,9 @@ func (t *Transport) Probe() <-chan struct{} {
 		}
 		select {
 		case <-answer:
+			t.mu.Lock()
+			defer t.mu.Unlock()
+			t.probe = nil
 			close(alive)
 		case <-t.Done():
 		}
