@@ -153,10 +153,16 @@ func TestSeveralStores(t *testing.T) {
 			clock.advance(25 * 3600e9) // a drill is due
 			nodetest.Eventually(t, "old snapshots are deleted", func() error {
 				clock.advance(5 * 60e9) // further drills become due, but no other snapshot
-				if left := counted(t, a, snapshot.Snapshot); len(left) > 1 {
+				list, err := a.List(ctx, [16]byte{})
+				newest := snapshot.NewestIncarnation(list)
+				// The incarnation from before the cold start is kept until it is proven to be superseded.
+				left := slices.DeleteFunc(list, func(i snapshot.Item) bool {
+					return i.Kind != snapshot.Snapshot || i.Incarnation != newest
+				})
+				if err == nil && len(left) != 1 {
 					return fmt.Errorf("%d are left", len(left))
 				}
-				return nil
+				return err
 			})
 
 			way.end(t, dirs[0])
