@@ -6,7 +6,7 @@ GO      ?= go
 GOROOT_ := $(shell env -u GOEXPERIMENT $(GO) env GOROOT)
 override GO := $(if $(GOROOT_),$(GOROOT_)/bin/go,$(GO))
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
-LDFLAGS := -s -w -X github.com/spike-ha/spike-ha/internal/version.Release=$(VERSION)
+LDFLAGS := -s -w -X github.com/spike-ha/spike-ha/internal/daemon/version.Release=$(VERSION)
 BIN     := bin
 # Erases what Go copies of keys: seal/internal/erase.
 export GOEXPERIMENT ?= runtimesecret
@@ -67,12 +67,12 @@ test-all: ## the slow tests that "make test" leaves out: real programs under har
 	$(GO) -C tools/release test ./... && exit $$packages
 
 # IN and RUN choose packages and tests; the module of the tests is "tests/...".
-test-flaky: ## each test of "make test" three times, beside a load on all cores; lists those that fail. COUNT=n IN=./node RUN=TestX
+test-flaky: ## each test of "make test" three times, beside a load on all cores; lists those that fail. COUNT=n IN=./internal/node RUN=TestX
 	@GO='$(GO)' tools/flaky '$(IN)' -race -count $(or $(COUNT),3) -timeout 60m $(if $(RUN),-run '$(RUN)',-skip '$(LATER)')
 
 test-long: ## what takes minutes per case: long histories under faults, long fuzzing
 	SPIKE_TEST_LONG=1 $(GO) -C tests $(TEST) -timeout 60m -run '^(TestLinearizable|TestCounterUnderKills)$$' ./e2e
-	$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./cli ./node
+	$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./cli ./internal/node
 	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./e2e
 	$(MAKE) fuzz FUZZTIME=100000x
 

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 // BenchmarkRequest reads and writes a secret of 256 bytes at a single peer. The figures include

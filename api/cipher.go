@@ -6,8 +6,8 @@ import (
 	"net/http"
 	"strings"
 
+	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // The cipher of the SPIKE protocol, version 1: AES-256-GCM with a nonce of 12 bytes. These

@@ -4,9 +4,9 @@ import (
 	"errors"
 	"net/http"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // outcome is the form of one error code in each protocol. The SPIKE protocol uses mostly the

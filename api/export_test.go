@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/gate"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -112,5 +112,5 @@ const ParcelBytes = parcelBytes
 // SetConnections replaces the limits on open connections, in all and of each identity. Call it before
 // Serve.
 func (s *Server) SetConnections(all, each int) {
-	s.places = gate.Limits{All: all, Each: each}
+	s.places = connlimit.Limits{All: all, Each: each}
 }

@@ -6,7 +6,7 @@ import (
 	"net/http"
 	"strconv"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/strictjson"
 	"github.com/spike-ha/spike-ha/secret"
 )

@@ -5,7 +5,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 )
 
 // The metadata of a secret lists up to 1,000 versions. The code in this file writes that list

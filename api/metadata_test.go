@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // metadataOf returns metadata with n versions. The first ones are deleted, destroyed and expiring.

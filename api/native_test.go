@@ -23,17 +23,17 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
-	"github.com/spike-ha/spike-ha/admin"
 	"github.com/spike-ha/spike-ha/api"
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/audit"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/fsm"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/identity/devca"
-	"github.com/spike-ha/spike-ha/internal/standstill"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/admin"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/freeze"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/store"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // alone is an API server without a cluster. It is always sealed, which is enough for tests of
@@ -130,7 +130,7 @@ func newAlone(t *testing.T, prepare func(*api.Server)) *alone {
 }
 
 // newAloneOn is newAlone with a given counter of freezes.
-func newAloneOn(t *testing.T, still *standstill.Counter, prepare func(*api.Server)) *alone {
+func newAloneOn(t *testing.T, still *freeze.Counter, prepare func(*api.Server)) *alone {
 	t.Helper()
 	authority := newAuthority(t, nodetest.Domain)
 	domain := []string{nodetest.Domain}

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api"
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
 

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/store"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/store"
 )
 
 // Intervals of the lines in the answer to a restore: the shortest between two changes of the

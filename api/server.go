@@ -16,14 +16,14 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/admin"
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/gate"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/admin"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
+	"github.com/spike-ha/spike-ha/internal/freeze"
 	"github.com/spike-ha/spike-ha/internal/httpd"
-	"github.com/spike-ha/spike-ha/internal/standstill"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // Config holds the collaborators and the options of a Server.
@@ -41,7 +41,7 @@ type Config struct {
 	// those for the routes of operators.
 	Draining func() (leaving, closed bool)
 	// Still counts how often this process was frozen. If it is nil, the server uses a new counter.
-	Still *standstill.Counter
+	Still *freeze.Counter
 	// Removed, if set, reports whether this peer is no longer a member. The server then answers
 	// only health and status.
 	Removed func() bool
@@ -55,8 +55,8 @@ type Config struct {
 type Server struct {
 	cfg                 Config
 	http                *httpd.Server
-	gate                atomic.Pointer[gate.Gate] // nil until Serve
-	places, reserved    gate.Limits               // for connections
+	gate                atomic.Pointer[connlimit.Gate] // nil until Serve
+	places, reserved    connlimit.Limits               // for connections
 	requests, operators *admission
 	traffic             *traffic
 	watches             *watches
@@ -71,7 +71,7 @@ func New(cfg Config) *Server {
 		cfg.BodyLimit = DefaultBodyLimit
 	}
 	if cfg.Still == nil {
-		cfg.Still = standstill.New(nil)
+		cfg.Still = freeze.New(nil)
 	}
 	s := &Server{cfg: cfg, places: connections, reserved: reservedConnections,
 		traffic: newTraffic(trafficAll, trafficEach), requests: newAdmission(requestLimits), operators: newAdmission(operatorLimits), watches: newWatches(watchLimits), streams: newAdmission(streamLimits), streamPatience: streamPatience}
@@ -88,7 +88,7 @@ func New(cfg Config) *Server {
 		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: 100},
 		ErrorLog:          slog.NewLogLogger(cfg.Logger.With("from", "http").Handler(), slog.LevelDebug),
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
-			if a, ok := gate.Accepted(c).(*arrival); ok {
+			if a, ok := connlimit.Accepted(c).(*arrival); ok {
 				ctx = context.WithValue(ctx, opened{}, a.opening)
 			}
 			return ctx
@@ -139,7 +139,7 @@ type opening struct {
 // the client may send a request before the server has completed the handshake.
 type arrivals struct {
 	net.Listener
-	still *standstill.Counter
+	still *freeze.Counter
 }
 
 type arrival struct {
@@ -182,13 +182,13 @@ func aging(r *http.Request, now time.Time) bool {
 // identity that has no place left loses its longest idle connection. Operators have separate
 // places.
 var (
-	connections         = gate.Limits{All: 3072, Each: 1024}
-	reservedConnections = gate.Limits{All: 1024, Each: 1024}
+	connections         = connlimit.Limits{All: 3072, Each: 1024}
+	reservedConnections = connlimit.Limits{All: 1024, Each: 1024}
 )
 
 // Serve answers requests on listener until Shutdown. config must authenticate both sides.
 func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
-	g := gate.New(arrivals{listener, s.cfg.Still}, gate.Config{TLS: config, Caller: s.holder, Places: s.places, Reserved: s.reserved, Handshake: s.http.ReadHeaderTimeout,
+	g := connlimit.New(arrivals{listener, s.cfg.Still}, connlimit.Config{TLS: config, Caller: s.holder, Places: s.places, Reserved: s.reserved, Handshake: s.http.ReadHeaderTimeout,
 		Shared: s.cfg.Shared, Changed: s.cfg.Changed, Logger: s.cfg.Logger})
 	s.gate.Store(g)
 	s.http.TLSConfig, s.http.ConnState = config, g.ConnState

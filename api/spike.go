@@ -8,10 +8,10 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/policy"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/policy"
+	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // failed is part of every answer of the SPIKE protocol. An answer with an error has zero values

@@ -19,10 +19,10 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/version"
-	"github.com/spike-ha/spike-ha/node"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 var update = flag.Bool("update", false, "rewrite the transcripts in testdata; read the difference before committing it")

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/standstill"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/freeze"
 )
 
 // The process is frozen with a request in its socket. Afterwards it carries out neither that
@@ -20,7 +20,7 @@ func TestRequestsFromBeforeAStandstill(t *testing.T) {
 	t.Parallel()
 	start := time.Now()
 	var slept atomic.Int64
-	a := newAloneOn(t, standstill.New(func() time.Time { return start.Add(time.Duration(slept.Load())) }), nil)
+	a := newAloneOn(t, freeze.New(func() time.Time { return start.Add(time.Duration(slept.Load())) }), nil)
 	config, _ := issued(t, a.authority, "/spike/pilot/role/superuser", time.Hour)
 	ask := func(conn *tls.Conn, path string) (reason string, closes bool) {
 		t.Helper()
@@ -50,7 +50,7 @@ func TestRequestsFromBeforeAStandstill(t *testing.T) {
 		if reason, closes := ask(old, path); reason == "stood_still" || closes {
 			t.Fatalf("%s: before anything happened: %q, connection closed %t", path, reason, closes)
 		}
-		slept.Add(int64(standstill.Bound) + 1)
+		slept.Add(int64(freeze.Bound) + 1)
 		if reason, closes := ask(old, path); reason != "stood_still" || !closes {
 			t.Errorf("%s: after a standstill: %q, connection closed %t", path, reason, closes)
 		}

@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/gate"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/measure"
 )
 
@@ -169,7 +169,7 @@ type Stats struct {
 	Routes []RouteStats // all groups, including those without requests
 	Lanes  []LaneStats
 	// Connections has the figures of the API's port.
-	Connections gate.Stats
+	Connections connlimit.Stats
 	// TrafficBytes is the memory of requests that wait for their clients, and of their bodies.
 	TrafficBytes int
 	// TooSlow is the number of such requests that were ended to make room.

@@ -8,10 +8,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
-	"github.com/spike-ha/spike-ha/store"
 )
 
 // Streams last as long as their data, so they have separate places and never wait for one. Each

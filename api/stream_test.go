@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api"
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
 )
 

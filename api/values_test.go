@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 // Whatever a caller sends as values comes back token for token, or is refused with a code.

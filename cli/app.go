@@ -33,10 +33,10 @@ import (
 	"github.com/xrash/smetrics"
 	"golang.org/x/term"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/cluster"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/secret"
 )
 

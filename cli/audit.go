@@ -9,8 +9,8 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/audit"
-	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/backup"
 )
 
 func auditCommand() *cli.Command {

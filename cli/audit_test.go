@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/audit"
 	"github.com/spike-ha/spike-ha/cli"
+	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
 // rechain writes records again as a chain, as a forger would who knows the format.

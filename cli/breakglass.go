@@ -19,8 +19,8 @@ import (
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/cli/internal/share"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/seal/recoveryfile"
 	"github.com/spike-ha/spike-ha/secret"

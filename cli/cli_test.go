@@ -16,13 +16,13 @@ import (
 	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
-	"gopkg.in/yaml.v3"
+	"go.yaml.in/yaml/v3"
 
 	"github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/identity/devca"
-	"github.com/spike-ha/spike-ha/internal/race"
-	"github.com/spike-ha/spike-ha/node"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/race"
 )
 
 // programs is the directory with the three programs that TestMain has built. The tests of "dev"

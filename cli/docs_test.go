@@ -188,7 +188,7 @@ func TestDocumentsNameWhatExists(t *testing.T) {
 // documents are the pages for users and contributors.
 func documents(t *testing.T) []string {
 	var all []string
-	for _, pattern := range []string{"../*.md", "../docs/*.md", "../*/README.md", "../*/*/README.md"} {
+	for _, pattern := range []string{"../*.md", "../docs/*.md", "../*/README.md", "../*/*/README.md", "../*/*/*/README.md"} {
 		files, err := filepath.Glob(pattern)
 		if err != nil {
 			t.Fatal(err)
@@ -304,9 +304,9 @@ func TestHTTPReference(t *testing.T) {
 		t.Fatal(err)
 	}
 	for file, pattern := range map[string]string{
-		"../api/client/*.go":    `Route\w+ += "(/v1/[a-z/]+[a-z])"`,
-		"../secret/error.go":    `Code\w+ +Code += "(\w+)"`,
-		"../api/client/http.go": `Header\w+ += "([\w-]+)"`,
+		"../api/types/*.go":    `Route\w+ += "(/v1/[a-z/]+[a-z])"`,
+		"../secret/error.go":   `Code\w+ +Code += "(\w+)"`,
+		"../api/types/http.go": `Header\w+ += "([\w-]+)"`,
 	} {
 		files, err := filepath.Glob(file)
 		if err != nil || len(files) == 0 {

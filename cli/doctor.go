@@ -8,7 +8,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/node"
+	"github.com/spike-ha/spike-ha/internal/node"
 )
 
 func doctorCommand() *cli.Command {

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/objects"
 	"github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 // superuserFlags returns the flags with which the superuser reaches the first peer.

@@ -19,8 +19,8 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/node"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 // Messages that advise a command write it as 'spikectl …', in these quotes, with CAPITALS for
@@ -31,7 +31,7 @@ import (
 var hintPattern = regexp.MustCompile(`'spikectl ([^']+?)(?:'|$)`)
 
 // sources are the packages whose messages reach operators.
-var sources = []string{"admin", "api", "audit", "backup", "cli", "cluster", "custody", "identity", "node", "peers", "replica", "seal", "secret", "snapshot", "store"}
+var sources = []string{"api", "cli", "client", "cluster", "internal", "seal", "secret", "snapshot"}
 
 // hints returns the commands that messages advise, with the places of the advice.
 func hints(t *testing.T) map[string][]string {

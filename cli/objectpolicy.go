@@ -13,7 +13,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/policy/s3policy"
+	"github.com/spike-ha/spike-ha/internal/policy/s3policy"
 )
 
 func objectPolicyCommand() *cli.Command {

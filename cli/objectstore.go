@@ -12,7 +12,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/secret"
 )
 

@@ -5,7 +5,7 @@ import (
 	"maps"
 	"testing"
 
-	"gopkg.in/yaml.v3"
+	"go.yaml.in/yaml/v3"
 )
 
 func TestTextsStayTextsInYAML(t *testing.T) {

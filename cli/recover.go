@@ -17,7 +17,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/cluster"
-	"github.com/spike-ha/spike-ha/node"
+	"github.com/spike-ha/spike-ha/internal/node"
 )
 
 // offlineCommands returns the commands of 'spikectl cluster' for the data directory of a

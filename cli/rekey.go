@@ -10,8 +10,8 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/pause"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -104,7 +104,7 @@ func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
 	ctx, cancel := context.WithTimeout(ctx, keyringTimeout)
 	defer cancel()
 	var rekeyed uint64 // an index at or after the commit of the rekey; 0 while unknown
-	for failing := false; !failing; failing = failing || !pause.For(ctx, 200*time.Millisecond) {
+	for failing := false; !failing; failing = failing || !wait.Sleep(ctx, 200*time.Millisecond) {
 		status, err := cl.Status(ctx)
 		if err != nil || status.Outdated {
 			continue

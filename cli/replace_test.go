@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 )
 
 // The new peer inherits the vote of the old one, unless a flag says otherwise.

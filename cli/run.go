@@ -15,9 +15,9 @@ import (
 	"golang.org/x/sys/unix"
 	"golang.org/x/term"
 
-	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/cli/internal/launch"
-	"github.com/spike-ha/spike-ha/internal/pause"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -199,7 +199,7 @@ func (g *given) watch(ctx context.Context) (<-chan struct{}, error) {
 					}
 				}
 				if err != nil { // also a denial, which comes at once
-					if !pause.For(ctx, tryAgain) {
+					if !wait.Sleep(ctx, tryAgain) {
 						return
 					}
 					continue
@@ -231,7 +231,7 @@ func (g *given) follow(ctx context.Context, c *cli.Context, changed <-chan struc
 			fmt.Fprintf(c.App.ErrWriter, "the program keeps its values until the new ones can be read: %v\n", err)
 		}
 		for err != nil {
-			if !pause.For(ctx, tryAgain) {
+			if !wait.Sleep(ctx, tryAgain) {
 				return
 			}
 			environment, differs, err = g.read(ctx)

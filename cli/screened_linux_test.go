@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 // openTerminal returns a terminal, and the screen that shows what is written to it.

@@ -14,10 +14,10 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/backup"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
-	"github.com/spike-ha/spike-ha/node"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/snapshot"
 )

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 )
 
 // The first line has the most important fact. Each problem is listed once below.

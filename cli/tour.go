@@ -8,10 +8,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
 	"github.com/spike-ha/spike-ha/cli/internal/devcluster"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/secret"
 )
 

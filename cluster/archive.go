@@ -5,7 +5,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
 
 // This file gives an archive of the log its committed commands, in order.
@@ -20,7 +20,7 @@ type Entry struct {
 }
 
 // Commands returns the commands of an entry, in order.
-func (e Entry) Commands() ([][]byte, error) { return machine.Commands(e.Data) }
+func (e Entry) Commands() ([][]byte, error) { return raftfsm.Commands(e.Data) }
 
 // Entries returns the entries with commands after the index after, in order, as far as this peer
 // has applied them. It stops when they reach maxBytes, but returns at least one.

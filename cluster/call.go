@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"sync"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // Leader, as the target of Call, means the current leader. No peer can have this id.
@@ -83,7 +83,7 @@ func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byt
 }
 
 func (s service) Call(ctx context.Context, req *peerpb.CallRequest) (*peerpb.CallResponse, error) {
-	from, err := port.Caller(ctx)
+	from, err := mux.Caller(ctx)
 	if err != nil {
 		return nil, err
 	}

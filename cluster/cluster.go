@@ -9,9 +9,9 @@ import (
 	"sort"
 	"time"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/membership"
 	"github.com/spike-ha/spike-ha/internal/durable"
@@ -19,9 +19,9 @@ import (
 
 // Types of other packages that callers use.
 type (
-	StateMachine = machine.StateMachine
-	Snapshot     = machine.Snapshot
-	Security     = port.Security
+	StateMachine = raftfsm.StateMachine
+	Snapshot     = raftfsm.Snapshot
+	Security     = mux.Security
 )
 
 // Handler answers calls of one kind. from is the authenticated caller. The caller receives an error

@@ -14,8 +14,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
@@ -270,7 +270,7 @@ func TestColdStartDropsHalfASeed(t *testing.T) {
 	_, trans := raft.NewInmemTransport("")
 	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, 1<<30, 90, raft.Configuration{Servers: []raft.Server{{ID: "n1", Address: "n1:1"}}}, 1<<30, trans)
 	must(t, err)
-	must(t, machine.Write(sink, journalSnapshot{[][]byte{[]byte("half")}, 60}, 60, 9))
+	must(t, raftfsm.Write(sink, journalSnapshot{[][]byte{[]byte("half")}, 60}, 60, 9))
 	must(t, data.Log.Stable.SetTerm(90))
 	must(t, data.Close())
 	v.refuse = nil

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 )
 
 // committedEvery is the time between two records of what is committed. Entries that were committed
@@ -69,6 +69,6 @@ func (n *Node) admits(index, term uint64) error {
 func (n *Node) askLast(id string) (uint64, error) {
 	ctx, cancel := context.WithTimeout(n.ctx, n.roundTimeout())
 	defer cancel()
-	a, err := n.ask(ctx, id, ask.Term)
+	a, err := n.ask(ctx, id, readindex.Term)
 	return a.Last, err
 }

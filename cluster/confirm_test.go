@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 )
 
 // read starts a read at n1. The outcome has the read index.
@@ -58,18 +58,18 @@ func TestReadIndexNeedsAMajority(t *testing.T) {
 			"yyyy", "yynn", "nnyy", "yy--", "--yy", "ryry", "wnw-", "-wyn", "yyrr",
 			"ynnn", "rrry", "nyrn", "y---", "nw-r", "nnn-", "----", "yyyy",
 		} {
-			s.onQuestion.set(func(id string, _ ask.Question) ask.Answer {
+			s.onQuestion.set(func(id string, _ readindex.Question) readindex.Answer {
 				switch voters[slices.Index(others, id)] {
 				case 'w':
 					s.delay(s.roundTimeout() / 2)
 				case '-':
 					s.delay(2 * s.roundTimeout())
 				case 'n':
-					return ask.Answer{Term: s.term() + 1}
+					return readindex.Answer{Term: s.term() + 1}
 				case 'r':
-					return ask.Answer{Term: s.term(), Refusal: ask.Foreign}
+					return readindex.Answer{Term: s.term(), Refusal: readindex.Foreign}
 				}
-				return ask.Answer{Term: s.term()}
+				return readindex.Answer{Term: s.term()}
 			})
 			count := map[rune]int{}
 			for _, v := range voters {
@@ -104,13 +104,13 @@ func TestReadIndexAvoidsAFailedVoter(t *testing.T) {
 			delay time.Duration
 		}{{"n2", 2 * s.roundTimeout()}, {"n3", 0}} {
 			var asked shared[int]
-			s.onQuestion.set(func(id string, _ ask.Question) ask.Answer {
+			s.onQuestion.set(func(id string, _ readindex.Question) readindex.Answer {
 				if id != failed.id {
-					return ask.Answer{Term: s.term()}
+					return readindex.Answer{Term: s.term()}
 				}
 				asked.update(func(n int) int { return n + 1 })
 				s.delay(failed.delay)
-				return ask.Answer{Refusal: ask.NotReady}
+				return readindex.Answer{Refusal: readindex.NotReady}
 			})
 			for range 20 {
 				s.wantIndex(s.read(), 0)
@@ -149,9 +149,9 @@ func TestReadIndexOfADeposedLeaderIsRefused(t *testing.T) {
 			s.follow("n2")
 			s.lead()
 			term, deposed := s.term(), make(chan struct{})
-			s.onQuestion.set(func(string, ask.Question) ask.Answer {
+			s.onQuestion.set(func(string, readindex.Question) readindex.Answer {
 				<-deposed
-				return ask.Answer{Term: term}
+				return readindex.Answer{Term: term}
 			})
 			round := s.round()
 			s.follow("n2")
@@ -192,7 +192,9 @@ func TestReadIndexOfADamagedLeaderIsRefused(t *testing.T) {
 // A follower reads only with an index from its leader, and only after it has applied that index.
 func TestReadIndexAtAFollower(t *testing.T) {
 	script(t, twoOthers, func(t *testing.T, s *scripted) {
-		answer := func(a ask.Answer) { s.onQuestion.set(func(string, ask.Question) ask.Answer { return a }) }
+		answer := func(a readindex.Answer) {
+			s.onQuestion.set(func(string, readindex.Question) readindex.Answer { return a })
+		}
 		refused := func(why string, want error) {
 			t.Helper()
 			if got := <-s.read(); !errors.Is(got.err, want) {
@@ -204,18 +206,18 @@ func TestReadIndexAtAFollower(t *testing.T) {
 		refused("no leader", ErrNoLeader)
 		s.follow("n2")
 		index := s.store()
-		answer(ask.Answer{Refusal: ask.NotLeader})
+		answer(readindex.Answer{Refusal: readindex.NotLeader})
 		refused("the leader was deposed", ErrNoLeader)
-		answer(ask.Answer{Refusal: ask.NoMajority})
+		answer(readindex.Answer{Refusal: readindex.NoMajority})
 		refused("the leader has no majority", ErrNotReady)
 
 		read := s.read()
-		answer(ask.Answer{Index: index})
+		answer(readindex.Answer{Index: index})
 		pass(s.cfg.Timing.Patience / 2)
 		s.replicate(index)
 		s.wantIndex(read, index)
 
-		answer(ask.Answer{Index: s.store()})
+		answer(readindex.Answer{Index: s.store()})
 		refused("the index is not applied", ErrNotReady)
 		read = s.read()
 		s.stop()
@@ -230,11 +232,11 @@ func TestReadIndexOfASlowLeader(t *testing.T) {
 	script(t, twoOthers, func(t *testing.T, s *scripted) {
 		timeout := s.roundTimeout()
 		answerAfter := func(d time.Duration) {
-			s.onQuestion.set(func(id string, _ ask.Question) ask.Answer {
+			s.onQuestion.set(func(id string, _ readindex.Question) readindex.Answer {
 				if id == "n2" {
 					s.delay(d)
 				}
-				return ask.Answer{}
+				return readindex.Answer{}
 			})
 		}
 		s.follow("n2")
@@ -268,7 +270,7 @@ func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
 			t.Helper()
 			before := s.lastIndex()
 			for range 3 {
-				if a := s.answerQuestion("n2", ask.Question{Kind: ask.Index, Incarnation: 1, Applied: applied}); a != (ask.Answer{Index: index}) {
+				if a := s.answerQuestion("n2", readindex.Question{Kind: readindex.Index, Incarnation: 1, Applied: applied}); a != (readindex.Answer{Index: index}) {
 					t.Fatalf("%s: the answer is %+v, want the index %d", when, a, index)
 				}
 				synctest.Wait()

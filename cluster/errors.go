@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
@@ -14,23 +14,23 @@ import (
 var (
 	// ErrNoLeader: no leader was known before the caller's time ended. The proposal was certainly
 	// not proposed.
-	ErrNoLeader = port.ErrNoLeader
+	ErrNoLeader = mux.ErrNoLeader
 	// ErrNotReady: this peer or the leader cannot serve yet. It forms or stops, or the new leader
 	// has not committed an entry in its term, or no majority answered a read-index round. The
 	// proposal was certainly not proposed.
-	ErrNotReady = port.ErrNotReady
+	ErrNotReady = mux.ErrNotReady
 	// ErrOverloaded: the queue of proposals is full. The proposal was certainly not proposed.
 	ErrOverloaded = errors.New("too many proposals wait already; slow down and try again")
 	// ErrTooLarge: a size limit was exceeded, and a retry does not help. The proposal was certainly
 	// not proposed.
-	ErrTooLarge = port.ErrTooLarge
+	ErrTooLarge = mux.ErrTooLarge
 	// ErrUnknownOutcome: the proposal was handed over, but its outcome is not known. It may be
 	// applied now, later or never.
-	ErrUnknownOutcome = port.ErrUnknownOutcome
+	ErrUnknownOutcome = mux.ErrUnknownOutcome
 	// ErrStopped: this peer has been shut down. The proposal was certainly not proposed.
-	ErrStopped = port.ErrStopped
+	ErrStopped = mux.ErrStopped
 	// ErrUnknownPeer: no member has this id.
-	ErrUnknownPeer = port.ErrUnknownPeer
+	ErrUnknownPeer = mux.ErrUnknownPeer
 	// ErrNoHandler: the called peer has no handler for this kind of call.
 	ErrNoHandler = errors.New("the peer knows no such call")
 )
@@ -40,9 +40,9 @@ var (
 	ErrDirInUse        = storage.ErrDirInUse
 	ErrNewerFormat     = storage.ErrNewerFormat
 	ErrCorruptSnapshot = storage.ErrCorruptSnapshot
-	ErrRefusedSnapshot = machine.ErrRefusedSnapshot
-	ErrForeignData     = port.ErrForeignData
-	ErrWrongPeer       = port.ErrWrongPeer
+	ErrRefusedSnapshot = raftfsm.ErrRefusedSnapshot
+	ErrForeignData     = mux.ErrForeignData
+	ErrWrongPeer       = mux.ErrWrongPeer
 	ErrCorruptMarker   = membership.ErrCorruptMarker
 	ErrLostData        = membership.ErrLostData
 	ErrRecovering      = membership.ErrRecovering
@@ -64,7 +64,7 @@ var (
 	ErrMember         = membership.ErrMember
 	ErrInvalidChange  = membership.ErrInvalidChange
 	ErrAddress        = membership.ErrAddress
-	ErrSilentPeer     = port.ErrSilentPeer
+	ErrSilentPeer     = mux.ErrSilentPeer
 
 	ErrNotAdmitted  = membership.ErrNotAdmitted
 	ErrLevel        = membership.ErrLevel

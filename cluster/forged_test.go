@@ -10,7 +10,7 @@ import (
 	hclog "github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
@@ -28,7 +28,7 @@ func (c *testCluster) forge(id string, from uint64) {
 	must(c.t, store.DeleteRange(from, last))
 	term += 10
 	for i := from; i <= last+5; i++ {
-		must(c.t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: machine.Envelope([][]byte{[]byte("forged")})}))
+		must(c.t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.Envelope([][]byte{[]byte("forged")})}))
 	}
 	must(c.t, store.Stable.SetTerm(term))
 }
@@ -101,7 +101,7 @@ func TestForgedSnapshotIsNotInstalled(t *testing.T) {
 	_, transport := raft.NewInmemTransport("")
 	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, transport)
 	must(t, err)
-	must(t, machine.Write(sink, journalSnapshot{index: index}, index, term))
+	must(t, raftfsm.Write(sink, journalSnapshot{index: index}, index, term))
 	must(t, data.Log.Stable.SetTerm(term))
 	must(t, data.Close())
 

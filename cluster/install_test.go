@@ -13,7 +13,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
@@ -230,7 +230,7 @@ func withTail(t *testing.T, end func(first, last uint64) uint64) (c *testCluster
 	first, _, err := l.data.Log.Bounds()
 	must(t, err)
 	for i := last + 1; i <= end(first, l.Status().LastIndex); i++ {
-		must(t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: machine.Envelope([][]byte{[]byte("never")})}))
+		must(t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.Envelope([][]byte{[]byte("never")})}))
 	}
 	return c, l, late
 }

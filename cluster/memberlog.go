@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
 
@@ -227,7 +227,7 @@ func (n *Node) answerTimeout() time.Duration { return n.dialTimeout() + n.roundT
 func (n *Node) askTerm(ctx context.Context, term uint64, id string) (applied uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, n.answerTimeout())
 	defer cancel()
-	a, err := n.ask(ctx, id, ask.Term)
+	a, err := n.ask(ctx, id, readindex.Term)
 	switch {
 	case err != nil:
 		return 0, fmt.Errorf("peer %s: %w", id, err)

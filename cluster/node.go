@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftlogger"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/internal/transport"
@@ -31,9 +31,9 @@ type Node struct {
 	// Index up to which an earlier run of this peer has seen the log committed. Constant after open.
 	replayed uint64
 
-	port      *port.Port
+	port      *mux.Port
 	transport *transport.Transport // Raft's messages, sent through port
-	machine   *machine.Machine
+	machine   *raftfsm.Machine
 	raft      atomic.Pointer[raft.Raft] // nil until the cluster has formed
 
 	members *membership.Members
@@ -59,7 +59,7 @@ func newNode(c Config) *Node {
 	}
 	n.stop = n.shutDown
 	n.futures.life = n.life
-	n.machine = machine.New(c.StateMachine, n.fail, n.configured)
+	n.machine = raftfsm.New(c.StateMachine, n.fail, n.configured)
 	n.alarms = alarm.NewSet(n.log)
 	n.hub = newHub()
 	n.queue = newQueue(n)
@@ -93,7 +93,7 @@ func (n *Node) open(ctx context.Context) (err error) {
 // serve opens the port. It starts Raft when the cluster has formed before.
 func (n *Node) serve() error {
 	t := n.cfg.Timing
-	n.port = port.New(n.ctx, port.Config{
+	n.port = mux.New(n.ctx, mux.Config{
 		ID: n.cfg.ID, Listener: n.cfg.Listener, Security: n.cfg.Security, Logger: n.log, DialTCP: n.cfg.Dial,
 		DialTimeout: n.dialTimeout(), ConnAge: t.ConnAge, Stale: max(3*t.Election, time.Second),
 	}, directory{n.members, n})

@@ -16,7 +16,7 @@ import (
 	"github.com/hashicorp/raft"
 	"go.etcd.io/bbolt"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
@@ -677,7 +677,7 @@ func TestOverloadIsRefusedEarly(t *testing.T) {
 	cancel()
 	wg.Wait()
 	close(hold)
-	if over.Load() < 1000 || unknown.Load() > inFlight*machine.MaxCommands || unknown.Load() == 0 {
+	if over.Load() < 1000 || unknown.Load() > inFlight*raftfsm.MaxCommands || unknown.Load() == 0 {
 		t.Errorf("%d refused, %d unknown, %d never proposed", over.Load(), unknown.Load(), never.Load())
 	}
 	sm.mu.Lock()

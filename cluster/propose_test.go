@@ -5,8 +5,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
 
 // The leader checks a proposal from another peer like its own: the cluster, the size and the number
@@ -16,7 +16,7 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
 	c.propose(c.follower(), "before")
-	many := make([][]byte, machine.MaxCommands+1)
+	many := make([][]byte, raftfsm.MaxCommands+1)
 	for i := range many {
 		many[i] = []byte("many")
 	}
@@ -81,14 +81,14 @@ func TestGivenUpProposalsLeaveTheQueue(t *testing.T) {
 	n := c.nodes["n1"]
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	for range 4 * machine.MaxCommands {
+	for range 4 * raftfsm.MaxCommands {
 		if _, err := n.Propose(ctx, []byte("given up")); !errors.Is(err, ErrNoLeader) {
 			t.Fatal(err)
 		}
 	}
 	n.queue.mu.Lock()
 	defer n.queue.mu.Unlock()
-	if len(n.queue.items) > 2*machine.MaxCommands || n.queue.live != 0 || n.queue.bytes != 0 {
+	if len(n.queue.items) > 2*raftfsm.MaxCommands || n.queue.live != 0 || n.queue.bytes != 0 {
 		t.Errorf("%d proposals are kept; %d wait, with %d bytes", len(n.queue.items), n.queue.live, n.queue.bytes)
 	}
 }

@@ -11,8 +11,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
 
 // queue collects proposals into batches. A leader writes a batch as one Raft entry. Another peer
@@ -108,7 +108,7 @@ func (q *queue) gone(it *item) {
 	defer q.mu.Unlock()
 	q.live--
 	q.bytes -= len(it.command)
-	if len(q.items) > 2*q.live+machine.MaxCommands {
+	if len(q.items) > 2*q.live+raftfsm.MaxCommands {
 		q.items = slices.DeleteFunc(q.items, func(it *item) bool { return it.state.Load() == itemWithdrawn })
 	}
 }
@@ -119,7 +119,7 @@ func (q *queue) take() []*item {
 	defer q.mu.Unlock()
 	var batch []*item
 	size, i := 0, 0
-	for ; i < len(q.items) && len(batch) < machine.MaxCommands; i++ {
+	for ; i < len(q.items) && len(batch) < raftfsm.MaxCommands; i++ {
 		it := q.items[i]
 		if len(batch) > 0 && size+len(it.command) > maxBatchBytes {
 			break
@@ -278,7 +278,7 @@ func (q *queue) propose(r *raft.Raft, batch []*item) error {
 	for i, it := range batch {
 		commands[i] = it.command
 	}
-	f := r.ApplyLog(raft.Log{Data: machine.Envelope(commands)}, 10*time.Second)
+	f := r.ApplyLog(raft.Log{Data: raftfsm.Envelope(commands)}, 10*time.Second)
 	err := q.n.futures.await(f)
 	if errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		q.refusals.Add(1)
@@ -288,10 +288,10 @@ func (q *queue) propose(r *raft.Raft, batch []*item) error {
 	if notProposed(err) {
 		return fmt.Errorf("%w: %w", ErrNotReady, err)
 	}
-	var applied *machine.Result
+	var applied *raftfsm.Result
 	if err == nil {
-		if applied, _ = f.Response().(*machine.Result); applied == nil || applied.Err != nil {
-			err = machine.ErrStopped
+		if applied, _ = f.Response().(*raftfsm.Result); applied == nil || applied.Err != nil {
+			err = raftfsm.ErrStopped
 		}
 	}
 	for i, it := range batch {

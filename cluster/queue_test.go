@@ -8,7 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
 
 // queueModel is a queue without a leader, and what it must hold.
@@ -156,7 +156,7 @@ func TestQueueLimitsTheNumberOfProposals(t *testing.T) {
 	if err := q.add(newItem(nil, false)); !errors.Is(err, ErrOverloaded) {
 		t.Errorf("one too many: %v", err)
 	}
-	if got := len(q.take()); got != machine.MaxCommands {
+	if got := len(q.take()); got != raftfsm.MaxCommands {
 		t.Errorf("a batch of %d", got)
 	}
 }

@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/internal/measure"
 )
@@ -142,9 +142,9 @@ func (r *reads) askOnce(ctx context.Context) (uint64, error) {
 	if leader == "" || leader == n.cfg.ID {
 		return 0, n.whyNoLeader()
 	}
-	a, err := n.ask(ctx, leader, ask.Index)
+	a, err := n.ask(ctx, leader, readindex.Index)
 	switch {
-	case errors.Is(err, ask.NotLeader):
+	case errors.Is(err, readindex.NotLeader):
 		return 0, fmt.Errorf("%w (%s leads no longer)", ErrNoLeader, leader)
 	case err != nil:
 		return 0, fmt.Errorf("%w: leader %s: %w", ErrNotReady, leader, err)
@@ -247,7 +247,7 @@ func (r *reads) poll(ctx context.Context, ra *raft.Raft, term uint64) error {
 			id := voters[asked]
 			asked++
 			go func() {
-				a, err := n.ask(ctx, id, ask.Term)
+				a, err := n.ask(ctx, id, readindex.Term)
 				answers <- answer{id, err == nil && a.Term == term}
 			}()
 		}

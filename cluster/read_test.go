@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
@@ -19,12 +19,12 @@ func peerWithLog(t *testing.T, log raft.LogStore) *Node {
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.data, n.machine, n.reads = &storage.Data{Cache: cache}, machine.New(&journal{}, n.fail, nil), newReads(n)
+	n.data, n.machine, n.reads = &storage.Data{Cache: cache}, raftfsm.New(&journal{}, n.fail, nil), newReads(n)
 	return n
 }
 
 func commandAt(index uint64) *raft.Log {
-	return &raft.Log{Index: index, Type: raft.LogCommand, Data: machine.Envelope([][]byte{{1}})}
+	return &raft.Log{Index: index, Type: raft.LogCommand, Data: raftfsm.Envelope([][]byte{{1}})}
 }
 
 // A lower index would allow a stale read. No state machine ever reaches the index of a barrier.

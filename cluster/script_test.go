@@ -12,9 +12,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
@@ -30,7 +30,7 @@ type scripted struct {
 	inbox   chan raft.RPC // Raft's messages to n1
 
 	// Behaviour of the other peers.
-	onQuestion  shared[func(id string, q ask.Question) ask.Answer]
+	onQuestion  shared[func(id string, q readindex.Question) readindex.Answer]
 	onProposals shared[func(ctx context.Context, id string, commands [][]byte) ([]*peerpb.Proposed, error)]
 	unreachable shared[string]        // id of a peer that accepts no connections
 	held        shared[chan struct{}] // if set, the followers accept entries only after it is closed
@@ -61,7 +61,7 @@ func script(t *testing.T, others []string, f func(*testing.T, *scripted)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := &scripted{t: t, journal: &journal{}, entries: raft.NewInmemStore(), inbox: make(chan raft.RPC)}
-		s.onQuestion.set(func(string, ask.Question) ask.Answer { return ask.Answer{Term: s.term()} })
+		s.onQuestion.set(func(string, readindex.Question) readindex.Answer { return readindex.Answer{Term: s.term()} })
 		s.start(append([]string{"n1"}, others...))
 		f(t, s)
 	})
@@ -94,14 +94,14 @@ func (s *scripted) start(ids []string) {
 		return listeners[id].dial(ctx)
 	}
 	for _, id := range ids {
-		p := port.New(s.ctx, port.Config{ID: id, Listener: listeners[id], Security: cheapKeys{ca.Identity(t, id)}, Logger: s.log,
+		p := mux.New(s.ctx, mux.Config{ID: id, Listener: listeners[id], Security: cheapKeys{ca.Identity(t, id)}, Logger: s.log,
 			DialTCP: dial, DialTimeout: s.dialTimeout(), ConnAge: 24 * time.Hour}, directory{s.members, s.Node})
 		t.Cleanup(p.Close)
 		if id == self.ID {
 			s.port = p
 			continue
 		}
-		p.Serve(playedPeer{s: s, id: id}, nil, func(_ string, q ask.Question) ask.Answer { return s.onQuestion.get()(id, q) })
+		p.Serve(playedPeer{s: s, id: id}, nil, func(_ string, q readindex.Question) readindex.Answer { return s.onQuestion.get()(id, q) })
 	}
 
 	rc := s.raftConfig()

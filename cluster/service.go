@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
 
 // service answers the calls of other peers. The caller's id comes from the connection. A request
@@ -45,7 +45,7 @@ func (s service) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peer
 	if !s.n.members.Ours(req.GetScope()) || !s.n.leads() {
 		return all(peerpb.Outcome_OUTCOME_NOT_PROPOSED)
 	}
-	if len(req.GetCommands()) > machine.MaxCommands {
+	if len(req.GetCommands()) > raftfsm.MaxCommands {
 		return all(peerpb.Outcome_OUTCOME_TOO_LARGE)
 	}
 	items := make([]*item, len(req.GetCommands()))
@@ -74,7 +74,7 @@ func (s service) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peer
 		}
 		resp.Results[i] = a
 	}
-	if size > port.MaxMessage-(64<<10) {
+	if size > mux.MaxMessage-(64<<10) {
 		return all(peerpb.Outcome_OUTCOME_UNKNOWN)
 	}
 	return resp, nil

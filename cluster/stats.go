@@ -4,7 +4,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
-	"github.com/spike-ha/spike-ha/internal/gate"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/measure"
 )
 
@@ -23,7 +23,7 @@ type Stats struct {
 	RoundFailures uint64               // rounds among them that failed
 	Apply         measure.Distribution // time that the state machine took for an entry
 
-	Connections gate.Stats // of the peer port
+	Connections connlimit.Stats // of the peer port
 
 	// Snapshots taken by this peer, and received from a leader. The latter include Raft's part.
 	Taken, Installed SnapshotStats

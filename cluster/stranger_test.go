@@ -14,9 +14,9 @@ import (
 	"github.com/hashicorp/raft"
 	"google.golang.org/grpc"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 )
 
 // attacker has the certificate of a Nexus peer, and knows the cluster's identity and addresses. It claims
@@ -46,13 +46,15 @@ func (c *testCluster) attacker(id, address string) *attacker {
 	c.t.Helper()
 	a := &attacker{c: c, id: id}
 	a.cluster, _, _ = c.leader().Identity()
-	p := port.New(context.Background(), port.Config{
+	p := mux.New(context.Background(), mux.Config{
 		ID: id, Listener: listen(c.t, address), Security: c.ca.Identity(c.t, id), Logger: slog.New(slog.DiscardHandler),
 		DialTCP: new(net.Dialer).DialContext, DialTimeout: time.Minute, ConnAge: time.Hour, Stale: time.Minute,
 	}, a)
 	p.Serve(a, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		return next(ctx, req)
-	}, func(string, ask.Question) ask.Answer { return ask.Answer{Refusal: ask.NotReady} })
+	}, func(string, readindex.Question) readindex.Answer {
+		return readindex.Answer{Refusal: readindex.NotReady}
+	})
 	a.transport = raft.NewNetworkTransport(p.Raft(), 1, time.Minute, io.Discard)
 	c.t.Cleanup(func() {
 		_ = a.transport.Close()

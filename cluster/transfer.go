@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/ask"
+	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/cluster/internal/transport"
 )
 
@@ -76,7 +76,7 @@ func (n *Node) successor(ctx context.Context, r *raft.Raft, candidates []raft.Se
 	for _, s := range candidates {
 		go func() {
 			for ctx.Err() == nil {
-				if a, err := n.ask(ctx, string(s.ID), ask.Term); err == nil && a.Term == term && a.Last >= last {
+				if a, err := n.ask(ctx, string(s.ID), readindex.Term); err == nil && a.Term == term && a.Last >= last {
 					found <- s
 					return
 				}

@@ -8,13 +8,13 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/version"
-	"github.com/spike-ha/spike-ha/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
 // Config has all settings of a gateway. App names their flags and defaults. What is secret comes from
-// the Nexus cluster: see package secrets.
+// the Nexus cluster: see package nexuscache.
 type Config struct {
 	Addresses    []string // API addresses of the Nexus peers
 	TrustDomains []string // trust domains of Nexus peers, operators and workloads

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/race"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/race"
 )
 
 // The commands of docs/objects.md work in their order, with the AWS CLI.

@@ -14,21 +14,21 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/api/objects"
-	"github.com/spike-ha/spike-ha/audit"
-	"github.com/spike-ha/spike-ha/gateway/access"
-	"github.com/spike-ha/spike-ha/gateway/backup"
-	"github.com/spike-ha/spike-ha/gateway/blobs"
-	"github.com/spike-ha/spike-ha/gateway/catalogue"
-	"github.com/spike-ha/spike-ha/gateway/control"
-	"github.com/spike-ha/spike-ha/gateway/fleet"
-	"github.com/spike-ha/spike-ha/gateway/front"
-	"github.com/spike-ha/spike-ha/gateway/secrets"
-	"github.com/spike-ha/spike-ha/gateway/worker"
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/adminapi"
+	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/backendmanager"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalogbackup"
+	"github.com/spike-ha/spike-ha/gateway/internal/nexuscache"
+	"github.com/spike-ha/spike-ha/gateway/internal/repair"
+	"github.com/spike-ha/spike-ha/gateway/internal/s3api"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/daemon/logs"
 	"github.com/spike-ha/spike-ha/internal/durable"
-	"github.com/spike-ha/spike-ha/internal/logs"
+	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
 // lastSave is the longest time for saving the catalogue when the gateway stops.
@@ -39,12 +39,12 @@ type gateway struct {
 	Config
 	log       *slog.Logger
 	identity  *identity.Source
-	secrets   *secrets.Source
-	recorder  *access.Recorder
-	catalogue *catalogue.Catalogue
-	stores    *blobs.Stores
-	backup    *backup.Backup
-	fleet     *fleet.Fleet
+	secrets   *nexuscache.Source
+	recorder  *authz.Recorder
+	catalogue *catalog.Catalogue
+	stores    *blob.Stores
+	backup    *catalogbackup.Backup
+	fleet     *backendmanager.Fleet
 }
 
 // Run runs a gateway until ctx ends. It logs to stderr. The line "gateway ready" means that it serves.
@@ -69,7 +69,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer nexus.Close()
-	if g.secrets, err = secrets.Open(ctx, nexus, c.Prefix, g.log); err != nil {
+	if g.secrets, err = nexuscache.Open(ctx, nexus, c.Prefix, g.log); err != nil {
 		return err
 	}
 	if err := durable.MkdirAll(c.DataDir); err != nil {
@@ -81,27 +81,27 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer records.Close()
-	g.recorder = access.NewRecorder(records, g.secrets.Namespace())
+	g.recorder = authz.NewRecorder(records, g.secrets.Namespace())
 	defer g.recorder.Close()
 	if g.catalogue, err = g.openCatalogue(ctx); err != nil {
 		return err
 	}
 	defer g.catalogue.Close()
-	g.stores = blobs.New(g.catalogue.Origin(), c.Memory<<20, g.log)
+	g.stores = blob.New(g.catalogue.Origin(), c.Memory<<20, g.log)
 	defer g.stores.Close()
-	g.backup = &backup.Backup{Catalogue: g.catalogue, Stores: g.stores, Heads: g.secrets, Dir: c.DataDir, Log: g.log}
-	g.fleet = &fleet.Fleet{Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, Backup: g.backup, Log: g.log}
+	g.backup = &catalogbackup.Backup{Catalogue: g.catalogue, Stores: g.stores, Heads: g.secrets, Dir: c.DataDir, Log: g.log}
+	g.fleet = &backendmanager.Fleet{Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, Backup: g.backup, Log: g.log}
 	return g.serve(ctx)
 }
 
-func (g *gateway) openCatalogue(ctx context.Context) (*catalogue.Catalogue, error) {
+func (g *gateway) openCatalogue(ctx context.Context) (*catalog.Catalogue, error) {
 	switch url, err := g.secrets.Database(ctx); {
 	case err != nil:
 		return nil, err
 	case url != "":
-		return catalogue.OpenPostgres(ctx, url)
+		return catalog.OpenPostgres(ctx, url)
 	}
-	return catalogue.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalogue.db"))
+	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalogue.db"))
 }
 
 // prepare makes sure that the catalogue is the current one, and brings the stores into use.
@@ -110,7 +110,7 @@ func (g *gateway) prepare(ctx context.Context) error {
 		return err
 	}
 	err := g.backup.Open(ctx)
-	if errors.Is(err, backup.ErrMissing) && g.Restore {
+	if errors.Is(err, catalogbackup.ErrMissing) && g.Restore {
 		g.log.Info("restoring the catalogue from the stores")
 		err = errors.Join(g.backup.Restore(ctx, g.Abandon), g.fleet.Refresh(ctx))
 	}
@@ -122,7 +122,7 @@ func (g *gateway) prepare(ctx context.Context) error {
 
 // serve opens the ports before it prepares, so that a wrong setting cannot follow a restore.
 func (g *gateway) serve(ctx context.Context) error {
-	s3, err := front.Listen(front.Config{Listen: g.Listen, CertificateFile: g.CertificateFile, KeyFile: g.KeyFile, Region: g.Region,
+	s3, err := s3api.Listen(s3api.Config{Listen: g.Listen, CertificateFile: g.CertificateFile, KeyFile: g.KeyFile, Region: g.Region,
 		Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, SaveCatalogue: g.backup.Save, Recorder: g.recorder, Log: g.log})
 	if err != nil {
 		return err
@@ -141,9 +141,9 @@ func (g *gateway) serve(ctx context.Context) error {
 	if err := g.prepare(ctx); err != nil {
 		return err
 	}
-	operators := &control.Server{Identity: g.identity, TrustDomains: g.TrustDomains, Stores: g.fleet, Status: g.status,
+	operators := &adminapi.Server{Identity: g.identity, TrustDomains: g.TrustDomains, Stores: g.fleet, Status: g.status,
 		BeginSession: g.secrets.BeginSession, Recorder: g.recorder, Log: g.log}
-	work := &worker.Worker{Catalogue: g.catalogue, Stores: g.stores, Backup: g.backup, Budget: g.RepairBudget << 20, Samples: g.Samples, Log: g.log}
+	work := &repair.Worker{Catalogue: g.catalogue, Stores: g.stores, Backup: g.backup, Budget: g.RepairBudget << 20, Samples: g.Samples, Log: g.log}
 
 	parts, running := errgroup.WithContext(ctx)
 	for _, run := range []func(context.Context){g.secrets.Run, g.fleet.Run, work.Run, watch.run} {

@@ -23,7 +23,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/aws/smithy-go/middleware"
 
-	"github.com/spike-ha/spike-ha/gateway/blobs"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 )
 
 // TestObjects uses one world for all cases, because it takes long to start.
@@ -32,11 +32,11 @@ func TestObjects(t *testing.T) {
 	g := newWorld(t, "de-2", "ch-1", "us-1").newGateway().start(t)
 	g.createBucket(t, "photos")
 	g.createBucket(t, "copies")
-	owner, bucket, large := g.as("owner"), new("photos"), bytesOf(blobs.SegmentSize+100)
+	owner, bucket, large := g.as("owner"), new("photos"), bytesOf(blob.SegmentSize+100)
 	check(t, upload(owner, "photos", "large", large))
 
 	t.Run("AreReadBack", func(t *testing.T) {
-		for _, size := range []int{0, 1, 64 << 10, 64<<10 + 1, blobs.SegmentSize} {
+		for _, size := range []int{0, 1, 64 << 10, 64<<10 + 1, blob.SegmentSize} {
 			key, body := fmt.Sprintf("%s/%d ü+&", canary, size), bytesOf(size)
 			check(t, upload(owner, "photos", key, body, func(in *s3.PutObjectInput) { in.Metadata = map[string]string{"who": canary} }))
 			g.same(t, "photos", key, body, func(in *s3.GetObjectInput) { in.ChecksumMode = types.ChecksumModeEnabled })
@@ -48,7 +48,7 @@ func TestObjects(t *testing.T) {
 	})
 
 	t.Run("RangesAreExact", func(t *testing.T) {
-		for _, r := range [][2]int{{0, 0}, {5, 99999}, {blobs.SegmentSize - 1, blobs.SegmentSize}, {blobs.SegmentSize, len(large) - 1}, {len(large) - 1, len(large) - 1}} {
+		for _, r := range [][2]int{{0, 0}, {5, 99999}, {blob.SegmentSize - 1, blob.SegmentSize}, {blob.SegmentSize, len(large) - 1}, {len(large) - 1, len(large) - 1}} {
 			g.same(t, "photos", "large", large[r[0]:r[1]+1], func(in *s3.GetObjectInput) { in.Range = new(fmt.Sprintf("bytes=%d-%d", r[0], r[1])) })
 		}
 		refused(t, errOf(download(owner, "photos", "large", func(in *s3.GetObjectInput) { in.Range = new(fmt.Sprintf("bytes=%d-", len(large))) })), "InvalidRange")
@@ -242,7 +242,7 @@ func TestObjects(t *testing.T) {
 		check(t, errors.Join(err, expect(len(files) > 0, "there is no audit log")))
 		for name, s := range g.stores {
 			check(t, expect(!s.HasSeen(t, canary) && !s.HasSeen(t, "photos"), "%s has seen a name", name))
-			files = append(files, s.Files(t, blobs.Backups)...)
+			files = append(files, s.Files(t, blob.Backups)...)
 		}
 		for _, file := range append(files, g.copies()...) {
 			if content, err := os.ReadFile(file); err != nil || bytes.Contains(content, []byte(canary)) {

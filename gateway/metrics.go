@@ -6,51 +6,51 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/objects"
-	"github.com/spike-ha/spike-ha/gateway/front"
-	"github.com/spike-ha/spike-ha/internal/monitor"
-	"github.com/spike-ha/spike-ha/internal/pause"
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/s3api"
+	"github.com/spike-ha/spike-ha/internal/metrics"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // statusEvery is the greatest age of what metrics and probes say about the catalogue.
 const statusEvery = 5 * time.Second
 
-// metrics is the port for metrics and probes. A scrape reads only memory.
-type metrics struct {
+// collector is the port for metrics and probes. A scrape reads only memory.
+type collector struct {
 	g      *gateway
-	s3     *front.Server
-	port   *monitor.Server                // nil without --metrics-listen
+	s3     *s3api.Server
+	port   *metrics.Server                // nil without --metrics-listen
 	status atomic.Pointer[objects.Status] // nil while the catalogue does not answer
 }
 
-func (g *gateway) listenForMetrics(s3 *front.Server) (m *metrics, err error) {
-	m = &metrics{g: g, s3: s3}
+func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *collector, err error) {
+	m = &collector{g: g, s3: s3}
 	if g.MetricsListen == "" {
 		return m, nil
 	}
-	m.port, err = monitor.Listen(g.MetricsListen, monitor.Config{Live: func() error { return nil }, Ready: m.ready, Collect: m.collect, Logger: g.log})
+	m.port, err = metrics.Listen(g.MetricsListen, metrics.Config{Live: func() error { return nil }, Ready: m.ready, Collect: m.collect, Logger: g.log})
 	if err == nil {
 		go m.port.Serve()
 	}
 	return m, err
 }
 
-func (m *metrics) address() string {
+func (m *collector) address() string {
 	if m.port == nil {
 		return ""
 	}
 	return m.port.Address()
 }
 
-func (m *metrics) close() {
+func (m *collector) close() {
 	if m.port != nil {
 		m.port.Close()
 	}
 }
 
-func (m *metrics) run(ctx context.Context) {
+func (m *collector) run(ctx context.Context) {
 	defer m.status.Store(nil)
-	for more := m.port != nil; more; more = pause.For(ctx, statusEvery) {
+	for more := m.port != nil; more; more = wait.Sleep(ctx, statusEvery) {
 		if s, err := m.g.status(ctx); err == nil {
 			m.status.Store(&s)
 		} else {
@@ -59,14 +59,14 @@ func (m *metrics) run(ctx context.Context) {
 	}
 }
 
-func (m *metrics) ready() error {
+func (m *collector) ready() error {
 	if m.status.Load() == nil {
 		return errors.New("no catalogue")
 	}
 	return m.g.secrets.Check()
 }
 
-func (m *metrics) collect(sink monitor.Sink) {
+func (m *collector) collect(sink metrics.Sink) {
 	m.s3.Collect(sink)
 	sink.Flag("spike_gateway_ready", "Whether the gateway has its catalogue and its secrets.", m.ready() == nil)
 	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalogue's backup lacks.", m.g.backup.Lag().Seconds())

@@ -12,10 +12,10 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
-	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
-	"github.com/spike-ha/spike-ha/internal/s3server"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
 
 // await waits until the status of a store is as wanted.

@@ -23,15 +23,15 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/smithy-go"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/api/objects"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway"
-	"github.com/spike-ha/spike-ha/gateway/blobs"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/process"
-	"github.com/spike-ha/spike-ha/internal/s3server"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -151,7 +151,7 @@ var unreadable = s3server.Rule{Fault: s3server.Internal, Method: "GET", Name: "/
 // copies returns the files of objects in all stores.
 func (w *world) copies() (paths []string) {
 	for _, s := range w.stores {
-		paths = append(paths, s.Files(w.t, blobs.Objects)...)
+		paths = append(paths, s.Files(w.t, blob.Objects)...)
 	}
 	return paths
 }

@@ -19,7 +19,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/snapshot"
 	"github.com/spike-ha/spike-ha/snapshot/internal/archivepb"
-	"github.com/spike-ha/spike-ha/snapshot/spread"
+	"github.com/spike-ha/spike-ha/snapshot/quorum"
 )
 
 func claimed(incarnation uint64, nonce byte) snapshot.Claimed {
@@ -131,7 +131,7 @@ func TestClaimInSeveralStores(t *testing.T) {
 				r := rand.New(rand.NewPCG(seed, uint64(peer)))
 				mine, won := newMemory(), false
 				for range 3 {
-					var seen []spread.Store
+					var seen []quorum.Store
 					for i, m := range stores {
 						b := snapshot.Bucket(m)
 						if i == liar {
@@ -140,9 +140,9 @@ func TestClaimInSeveralStores(t *testing.T) {
 						if fails && r.IntN(3) == 0 {
 							b = losing{m, r.IntN(2) == 0}
 						}
-						seen = append(seen, spread.Store{Bucket: b})
+						seen = append(seen, quorum.Store{Bucket: b})
 					}
-					err := snapshot.New(spread.New(seen, 2), "", "").Claim(ctx, claimed(7, peer))
+					err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, peer))
 					won = won || err == nil
 				}
 				if won {
@@ -165,12 +165,12 @@ func TestReadClaimOfTheMajority(t *testing.T) {
 	if err := snapshot.New(stores[0], "", "").Claim(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
-	seen := []spread.Store{{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"}}
-	if err := snapshot.New(spread.New(seen, 2), "", "").Claim(ctx, claimed(7, 2)); err != nil {
+	seen := []quorum.Store{{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"}}
+	if err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, 2)); err != nil {
 		t.Fatal(err)
 	}
 	seen[0].Bucket = stores[0]
-	a := snapshot.New(spread.New(seen, 2), "", "")
+	a := snapshot.New(quorum.New(seen, 2), "", "")
 	list := must[[]snapshot.Item](t)(a.List(ctx, [16]byte{}))
 	if c, err := a.ReadClaim(ctx, list[0]); err != nil || c.Nonce != claimed(7, 2).Nonce {
 		t.Errorf("%+v, %v", c, err)

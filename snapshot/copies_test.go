@@ -10,18 +10,18 @@ import (
 	"testing"
 
 	"github.com/spike-ha/spike-ha/snapshot"
-	"github.com/spike-ha/spike-ha/snapshot/spread"
+	"github.com/spike-ha/spike-ha/snapshot/quorum"
 )
 
 // threeStores has an archive in three stores, with an object of each kind.
 func threeStores(t *testing.T) (stores []*memory, a *snapshot.Archive, list []snapshot.Item) {
 	t.Helper()
-	var of []spread.Store
+	var of []quorum.Store
 	for i := range 3 {
 		m := newMemory()
-		stores, of = append(stores, m), append(of, spread.Store{Bucket: m, Prefix: "p", Name: fmt.Sprint(i)})
+		stores, of = append(stores, m), append(of, quorum.Store{Bucket: m, Prefix: "p", Name: fmt.Sprint(i)})
 	}
-	a = snapshot.New(spread.New(of, 2), "", t.TempDir())
+	a = snapshot.New(quorum.New(of, 2), "", t.TempDir())
 	must[snapshot.Item](t)(a.PutKeyring(t.Context(), head(7, 0, 9), box(1), []byte("sealed keyring")))
 	_, _, err := a.PutSnapshot(t.Context(), head(7, 0, 10), box(1), func(w io.Writer) error {
 		_, err := io.WriteString(w, "the state")
@@ -153,7 +153,7 @@ func TestRepairInVain(t *testing.T) {
 	stores, _, list := threeStores(t)
 	list = slices.DeleteFunc(list, func(i snapshot.Item) bool { return i.Kind == snapshot.Claim })
 	several := func(third snapshot.Bucket) *snapshot.Archive {
-		return snapshot.New(spread.New([]spread.Store{{Bucket: stores[0], Prefix: "p", Name: "0"}, {Bucket: stores[1], Prefix: "p", Name: "1"}, {Bucket: third, Prefix: "p", Name: "2"}}, 2), "", t.TempDir())
+		return snapshot.New(quorum.New([]quorum.Store{{Bucket: stores[0], Prefix: "p", Name: "0"}, {Bucket: stores[1], Prefix: "p", Name: "1"}, {Bucket: third, Prefix: "p", Name: "2"}}, 2), "", t.TempDir())
 	}
 	for range 2 {
 		lags, err := several(forgetful{newMemory()}).Repair(t.Context(), list, box(1), 1<<20)

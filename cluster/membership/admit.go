@@ -8,14 +8,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // Admit answers whether a peer is a member, and whether it votes. A member may ask on behalf of
 // another peer.
 func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
-	from, err := port.Caller(ctx)
+	from, err := mux.Caller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func (ms *Members) OnlyMembers(ctx context.Context, req any, info *grpc.UnarySer
 	form, isForm := req.(*peerpb.FormRequest)
 	inspects := isForm && form.GetStep() == peerpb.FormRequest_STEP_INSPECT
 	if info.FullMethod != peerpb.Peer_Admit_FullMethodName && !inspects {
-		from, err := port.Caller(ctx)
+		from, err := mux.Caller(ctx)
 		if err != nil {
 			return nil, err
 		}

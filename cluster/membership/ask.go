@@ -8,16 +8,16 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // ValidID returns an error when id cannot be the id of a peer.
 func ValidID(id string) error {
-	if id == "" || len(id) > port.MaxID || strings.ContainsFunc(id, func(r rune) bool {
+	if id == "" || len(id) > mux.MaxID || strings.ContainsFunc(id, func(r rune) bool {
 		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' || r == '.')
 	}) {
-		return fmt.Errorf("cluster: %q is not a peer id: 1 to %d letters, digits, '-', '_' or '.'", id, port.MaxID)
+		return fmt.Errorf("cluster: %q is not a peer id: 1 to %d letters, digits, '-', '_' or '.'", id, mux.MaxID)
 	}
 	return nil
 }
@@ -79,8 +79,8 @@ func (ms *Members) alter(ctx context.Context, op peerpb.ChangeRequest_Op, id, ad
 	}
 	for {
 		err := ms.alterOnce(ctx, op, id, address)
-		again := errors.Is(err, port.ErrNoLeader) || errors.Is(err, port.ErrNotReady) && op != peerpb.ChangeRequest_OP_TRANSFER
-		if !again || errors.Is(err, port.ErrUnknownOutcome) {
+		again := errors.Is(err, mux.ErrNoLeader) || errors.Is(err, mux.ErrNotReady) && op != peerpb.ChangeRequest_OP_TRANSFER
+		if !again || errors.Is(err, mux.ErrUnknownOutcome) {
 			return err
 		}
 		pause := time.NewTimer(20 * time.Millisecond)
@@ -92,9 +92,9 @@ func (ms *Members) alter(ctx context.Context, op peerpb.ChangeRequest_Op, id, ad
 		pause.Stop()
 		switch {
 		case ms.ctx.Err() != nil:
-			return port.ErrStopped
+			return mux.ErrStopped
 		case ms.removed.Load():
-			return fmt.Errorf("%w: %w", port.ErrNotReady, ErrRemoved)
+			return fmt.Errorf("%w: %w", mux.ErrNotReady, ErrRemoved)
 		case ctx.Err() != nil:
 			return err
 		}
@@ -115,7 +115,7 @@ func (ms *Members) alterOnce(ctx context.Context, op peerpb.ChangeRequest_Op, id
 	}
 	resp, err := peerpb.NewPeerClient(conn).Change(ctx, &peerpb.ChangeRequest{Scope: ms.Scope(), Op: op, Id: id, Address: address})
 	if err != nil {
-		return fmt.Errorf("%w: asked leader %s: %w", port.ErrUnknownOutcome, leader, err)
+		return fmt.Errorf("%w: asked leader %s: %w", mux.ErrUnknownOutcome, leader, err)
 	}
 	return changeError(id, resp)
 }
@@ -125,7 +125,7 @@ func (ms *Members) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peer
 	if !ms.Ours(req.GetScope()) {
 		return &peerpb.ChangeResponse{Verdict: peerpb.ChangeResponse_VERDICT_FOREIGN}, nil
 	}
-	if from, err := port.Caller(ctx); err != nil || req.GetOp() == peerpb.ChangeRequest_OP_MOVE && from != req.GetId() {
+	if from, err := mux.Caller(ctx); err != nil || req.GetOp() == peerpb.ChangeRequest_OP_MOVE && from != req.GetId() {
 		return changeVerdict(fmt.Errorf("%w: a peer moves itself alone", ErrInvalidChange)), nil
 	}
 	return changeVerdict(ms.change(ctx, req.GetOp(), req.GetId(), req.GetAddress())), nil
@@ -135,17 +135,17 @@ var changeVerdicts = []struct {
 	err     error
 	verdict peerpb.ChangeResponse_Verdict
 }{
-	{port.ErrUnknownOutcome, peerpb.ChangeResponse_VERDICT_UNKNOWN},
+	{mux.ErrUnknownOutcome, peerpb.ChangeResponse_VERDICT_UNKNOWN},
 	{errNotLeader, peerpb.ChangeResponse_VERDICT_NOT_LEADER},
 	{ErrChangeUnderWay, peerpb.ChangeResponse_VERDICT_BUSY},
 	{ErrInvalidChange, peerpb.ChangeResponse_VERDICT_INVALID},
-	{port.ErrUnknownPeer, peerpb.ChangeResponse_VERDICT_NO_MEMBER},
-	{port.ErrSilentPeer, peerpb.ChangeResponse_VERDICT_SILENT},
+	{mux.ErrUnknownPeer, peerpb.ChangeResponse_VERDICT_NO_MEMBER},
+	{mux.ErrSilentPeer, peerpb.ChangeResponse_VERDICT_SILENT},
 	{ErrMember, peerpb.ChangeResponse_VERDICT_EXISTS},
 	{ErrAddress, peerpb.ChangeResponse_VERDICT_ADDRESS},
-	{port.ErrForeignData, peerpb.ChangeResponse_VERDICT_FOREIGN},
-	{port.ErrNotReady, peerpb.ChangeResponse_VERDICT_NOT_READY},
-	{port.ErrNoLeader, peerpb.ChangeResponse_VERDICT_NOT_LEADER},
+	{mux.ErrForeignData, peerpb.ChangeResponse_VERDICT_FOREIGN},
+	{mux.ErrNotReady, peerpb.ChangeResponse_VERDICT_NOT_READY},
+	{mux.ErrNoLeader, peerpb.ChangeResponse_VERDICT_NOT_LEADER},
 }
 
 func changeVerdict(err error) *peerpb.ChangeResponse {
@@ -191,5 +191,5 @@ func changeError(id string, resp *peerpb.ChangeResponse) error {
 			return &told{v.err, resp.GetMessage()}
 		}
 	}
-	return fmt.Errorf("%w: the leader answered %v", port.ErrUnknownOutcome, resp.GetVerdict())
+	return fmt.Errorf("%w: the leader answered %v", mux.ErrUnknownOutcome, resp.GetVerdict())
 }

@@ -8,8 +8,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // This file changes the members, on the leader. The mutex changing allows one change at a time. The
@@ -23,8 +23,8 @@ func (ms *Members) change(ctx context.Context, op peerpb.ChangeRequest_Op, id, a
 	}
 	if op == peerpb.ChangeRequest_OP_TRANSFER {
 		err := ms.log.Transfer(ctx, id)
-		if err != nil && !errors.Is(err, port.ErrUnknownPeer) && !errors.Is(err, port.ErrSilentPeer) && !errors.Is(err, port.ErrNoLeader) && ctx.Err() == nil {
-			return fmt.Errorf("%w: %w", port.ErrNotReady, err)
+		if err != nil && !errors.Is(err, mux.ErrUnknownPeer) && !errors.Is(err, mux.ErrSilentPeer) && !errors.Is(err, mux.ErrNoLeader) && ctx.Err() == nil {
+			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
 		return err
 	}
@@ -46,7 +46,7 @@ func (ms *Members) change(ctx context.Context, op peerpb.ChangeRequest_Op, id, a
 	case op == peerpb.ChangeRequest_OP_ADD:
 		return ms.add(ctx, now, id, address)
 	case !known:
-		return fmt.Errorf("%w: %q", port.ErrUnknownPeer, id)
+		return fmt.Errorf("%w: %q", mux.ErrUnknownPeer, id)
 	case op == peerpb.ChangeRequest_OP_PROMOTE:
 		return ms.promote(ctx, now, member)
 	case op == peerpb.ChangeRequest_OP_MOVE:
@@ -105,11 +105,11 @@ func (ms *Members) relocate(ctx context.Context, now newest, member raft.Server,
 	case member.Suffrage == raft.Voter:
 		if self, ok := find(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" && string(self.Address) != ms.cfg.Advertise {
 			// Otherwise the moved peers could take leadership from each other before they use it.
-			return fmt.Errorf("%w: the leader has moved, too, and says so first", port.ErrNotReady)
+			return fmt.Errorf("%w: the leader has moved, too, and says so first", mux.ErrNotReady)
 		}
 		ms.cfg.Logger.Info("a voter has moved: it leads, to say so", "id", id, "from", member.Address, "to", address)
 		if err := ms.log.Transfer(ctx, id); err != nil {
-			return fmt.Errorf("%w: %w", port.ErrNotReady, err)
+			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
 	}
 	return nil
@@ -128,7 +128,7 @@ func (ms *Members) dismiss(ctx context.Context, now newest, member raft.Server, 
 	}
 	if id == ms.cfg.ID { // another peer must lead first, and then makes the change
 		if err := ms.log.Transfer(ctx, ""); err != nil {
-			return fmt.Errorf("%w: %w", port.ErrNotReady, err)
+			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
 		return errNotLeader
 	}
@@ -182,7 +182,7 @@ func (ms *Members) mayTakeIn(ctx context.Context, id, address string) error {
 	}
 	return fmt.Errorf("%w: %s holds data of cluster %x, incarnation %d; this cluster is %x, incarnation %d. Look at the secrets of both first. "+
 		"If those of %s are not needed: stop it, move raft/ out of its data directory, leave audit/ there, start it with --join, and add it again",
-		port.ErrForeignData, id, held.GetClusterId(), held.GetIncarnation(), own.GetClusterId(), own.GetIncarnation(), id)
+		mux.ErrForeignData, id, held.GetClusterId(), held.GetIncarnation(), own.GetClusterId(), own.GetIncarnation(), id)
 }
 
 // safeWithout returns nil when a majority of the voters other than id is alive.

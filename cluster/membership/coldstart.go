@@ -11,8 +11,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 )
 
@@ -110,7 +110,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	ms.step.Lock()
 	defer ms.step.Unlock()
 	if ms.ctx.Err() != nil {
-		return port.ErrStopped
+		return mux.ErrStopped
 	}
 	if err := ms.seed(state); err != nil {
 		return fmt.Errorf("keep the state to begin with: %w", err)
@@ -147,7 +147,7 @@ func (ms *Members) allEmpty(ctx context.Context) error {
 				"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the newest data. That data may be newer than the archive: keep it",
 				ErrColdStart, id, r.GetClusterId(), r.GetIncarnation())}
 		case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
-			other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; if that is not wanted, start it with another, empty --data-dir", port.ErrForeignData, id, r.GetClusterId())
+			other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; if that is not wanted, start it with another, empty --data-dir", mux.ErrForeignData, id, r.GetClusterId())
 		case !samePeers(r.GetPeers(), ms.formPeers()) && other == nil:
 			other = ms.differ(id, r)
 		case !r.GetColdStart() && other == nil:

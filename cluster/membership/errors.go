@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
@@ -25,7 +25,7 @@ var (
 	// ErrAddress: the peer was not found at the given address.
 	ErrAddress = errors.New("the peer does not answer at this address")
 
-	errNotLeader = fmt.Errorf("%w: this peer does not lead", port.ErrNoLeader)
+	errNotLeader = fmt.Errorf("%w: this peer does not lead", mux.ErrNoLeader)
 )
 
 // Reasons why a peer does not form, join or belong to a cluster.
@@ -42,7 +42,7 @@ var (
 	// ErrRemoved: this peer is no longer a member.
 	ErrRemoved = errors.New("this peer was removed from the cluster")
 
-	// errKeep is added to port.ErrForeignData when that data could be the last copy.
+	// errKeep is added to mux.ErrForeignData when that data could be the last copy.
 	errKeep = errors.New("delete no data, it may be the last copy. Check --data-dir of both peers. " +
 		"Only if the cluster that you want has permanently lost its majority, stop its peer and go on from it with 'spikectl cluster recover'. " +
 		"For a new cluster, start the peer that has old data with another, empty --data-dir")

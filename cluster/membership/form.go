@@ -9,8 +9,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // This file forms a cluster, once in its life. The peer with the lowest id coordinates:
@@ -49,7 +49,7 @@ func (ms *Members) form() {
 		if ms.running.Load() {
 			// The cluster has formed here. Another peer is down, or does not know it yet.
 			retry = 8 * formRetry
-			if errors.Is(err, port.ErrNotReady) {
+			if errors.Is(err, mux.ErrNotReady) {
 				err = nil
 			}
 		} else if ms.cfg.ColdStart && errors.Is(err, ErrColdStart) {
@@ -88,7 +88,7 @@ func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 		switch joinErr := ms.joinStep(ctx); {
 		case joinErr == nil:
 			return false, nil
-		case !errors.Is(joinErr, port.ErrNotReady):
+		case !errors.Is(joinErr, mux.ErrNotReady):
 			err = joinErr
 		}
 	}
@@ -183,9 +183,9 @@ func (ms *Members) lookAround(ctx context.Context) error {
 	case found != nil:
 		return found
 	case ms.cfg.ColdStart:
-		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status says what for", port.ErrNotReady, ms.cfg.Peers[0].ID)
+		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status says what for", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 	}
-	return fmt.Errorf("%w: waiting for %s to form the cluster", port.ErrNotReady, ms.cfg.Peers[0].ID)
+	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 }
 
 // mayPrepare returns nil when the peer that answered r may be prepared for m. m is nil while no
@@ -196,7 +196,7 @@ func (ms *Members) mayPrepare(id string, r *peerpb.FormResponse, m *peerpb.Marke
 	case r.GetPhase() >= peerpb.Phase_PHASE_READY && !same && m == nil:
 		return formedAlready(id, r)
 	case r.GetPhase() != peerpb.Phase_PHASE_EMPTY && !same:
-		return fmt.Errorf("%w: peer %s holds data of cluster %x; %w", port.ErrForeignData, id, r.GetClusterId(), errKeep)
+		return fmt.Errorf("%w: peer %s holds data of cluster %x; %w", mux.ErrForeignData, id, r.GetClusterId(), errKeep)
 	case r.GetVerdict() == peerpb.FormResponse_VERDICT_PEERS_DIFFER || m == nil && !samePeers(r.GetPeers(), ms.formPeers()):
 		return ms.differ(id, r)
 	case m == nil && r.GetColdStart():
@@ -210,7 +210,7 @@ func (ms *Members) mayPrepare(id string, r *peerpb.FormResponse, m *peerpb.Marke
 // formedAlready returns the error of an empty peer that meets a formed one. The empty peer cannot
 // tell which of the two has the wrong data directory.
 func formedAlready(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("peer %s has formed cluster %x; either %w, or there %w", id, r.GetClusterId(), ErrWiped, port.ErrForeignData)
+	return fmt.Errorf("peer %s has formed cluster %x; either %w, or there %w", id, r.GetClusterId(), ErrWiped, mux.ErrForeignData)
 }
 
 func (ms *Members) differ(id string, r *peerpb.FormResponse) error {
@@ -231,7 +231,7 @@ func (ms *Members) each(ctx context.Context, req *peerpb.FormRequest, see func(i
 		if err == nil {
 			err = see(p.ID, r)
 		}
-		if err != nil && (first == nil || errors.Is(first, port.ErrNotReady) && !errors.Is(err, port.ErrNotReady)) {
+		if err != nil && (first == nil || errors.Is(first, mux.ErrNotReady) && !errors.Is(err, mux.ErrNotReady)) {
 			first = err
 		}
 	}
@@ -243,11 +243,11 @@ func (ms *Members) askForm(ctx context.Context, id string, req *peerpb.FormReque
 	defer cancel()
 	conn, err := ms.port.Ready(ctx, id)
 	if err != nil {
-		return nil, fmt.Errorf("%w: peer %s: %w", port.ErrNotReady, id, err)
+		return nil, fmt.Errorf("%w: peer %s: %w", mux.ErrNotReady, id, err)
 	}
 	r, err := peerpb.NewPeerClient(conn).Form(ctx, req)
 	if err != nil {
-		return nil, fmt.Errorf("%w: peer %s: %w", port.ErrNotReady, id, err)
+		return nil, fmt.Errorf("%w: peer %s: %w", mux.ErrNotReady, id, err)
 	}
 	return r, nil
 }

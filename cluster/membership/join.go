@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // This file lets a peer join a formed cluster.
@@ -42,7 +42,7 @@ func (ms *Members) ask(ctx context.Context, ids []string) (s standing, at string
 	if ms.cfg.Levels != nil {
 		req.Level, _ = ms.cfg.Levels()
 	}
-	err = fmt.Errorf("%w: no peer to ask", port.ErrNotReady)
+	err = fmt.Errorf("%w: no peer to ask", mux.ErrNotReady)
 	for _, id := range ids {
 		resp, askErr := ms.askAdmit(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
@@ -52,7 +52,7 @@ func (ms *Members) ask(ctx context.Context, ids []string) (s standing, at string
 			}, id, nil
 		}
 		if askErr == nil {
-			askErr = fmt.Errorf("%w: peer %s knows no leader that could tell", port.ErrNotReady, id)
+			askErr = fmt.Errorf("%w: peer %s knows no leader that could tell", mux.ErrNotReady, id)
 		}
 		err = askErr
 	}
@@ -64,11 +64,11 @@ func (ms *Members) askAdmit(ctx context.Context, id string, req *peerpb.AdmitReq
 	defer cancel()
 	conn, err := ms.port.Ready(ctx, id)
 	if err != nil {
-		return nil, fmt.Errorf("%w: peer %s: %w", port.ErrNotReady, id, err)
+		return nil, fmt.Errorf("%w: peer %s: %w", mux.ErrNotReady, id, err)
 	}
 	resp, err := peerpb.NewPeerClient(conn).Admit(ctx, req)
 	if err != nil {
-		return nil, fmt.Errorf("%w: peer %s: %w", port.ErrNotReady, id, err)
+		return nil, fmt.Errorf("%w: peer %s: %w", mux.ErrNotReady, id, err)
 	}
 	return resp, nil
 }
@@ -95,12 +95,12 @@ func (ms *Members) joinStep(ctx context.Context) error {
 		return ms.refusal(s, at)
 	}
 	if len(s.clusterID) != 16 || s.incarnation == 0 || len(s.members) == 0 {
-		return fmt.Errorf("%w: peer %s did not say of which cluster it is", port.ErrNotReady, at)
+		return fmt.Errorf("%w: peer %s did not say of which cluster it is", mux.ErrNotReady, at)
 	}
 	ms.step.Lock()
 	defer ms.step.Unlock()
 	if ms.ctx.Err() != nil {
-		return port.ErrStopped
+		return mux.ErrStopped
 	}
 	if ms.marker.Load() != nil {
 		return nil // prepared for forming, or admitted, in the meantime
@@ -125,16 +125,16 @@ func (ms *Members) refusal(s standing, at string) error {
 		m := ms.marker.Load()
 		if string(s.clusterID) != string(m.GetClusterId()) {
 			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
-				port.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeep)
+				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeep)
 		}
 		return fmt.Errorf("%w: peer %s is of cluster %x incarnation %d, this peer has the data of %x incarnation %d",
-			port.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
+			mux.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
 	case peerpb.AdmitResponse_VERDICT_WRONG_ID:
-		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id", port.ErrWrongPeer, ms.cfg.ID)
+		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id", mux.ErrWrongPeer, ms.cfg.ID)
 	case peerpb.AdmitResponse_VERDICT_LEVEL:
 		return fmt.Errorf("%w (level %d)", ErrLevel, s.level)
 	}
-	return fmt.Errorf("%w: peer %s: %v", port.ErrNotReady, at, s.verdict)
+	return fmt.Errorf("%w: peer %s: %v", mux.ErrNotReady, at, s.verdict)
 }
 
 // bootJoined makes the first term of a joining peer durable. From then on its log file counts as

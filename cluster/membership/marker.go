@@ -13,8 +13,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/internal/durable"
 )
@@ -157,7 +157,7 @@ func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Optio
 	switch {
 	case err != nil:
 	case phase < peerpb.Phase_PHASE_READY && has && !attempting(m): // see seed
-		err = fmt.Errorf("%w: %s has Raft data, but no marker says of which cluster", port.ErrForeignData, dir)
+		err = fmt.Errorf("%w: %s has Raft data, but no marker says of which cluster", mux.ErrForeignData, dir)
 	case phase >= peerpb.Phase_PHASE_STARTED:
 		// The library also takes snapshots for state. But only the log file has the term and the
 		// vote, and a peer that ever ran has a term.

@@ -50,13 +50,13 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
 // Log is the part of this peer's replicated log that its membership needs. Any goroutine may call
-// its methods. port.ErrNotReady and port.ErrNoLeader mean that nothing was done.
+// its methods. port.ErrNotReady and mux.ErrNoLeader mean that nothing was done.
 type Log interface {
 	// Start runs Raft on the data of this peer. It is called once.
 	Start() error
@@ -131,7 +131,7 @@ type Members struct {
 	log    Log
 	alarms *alarm.Set
 	data   *storage.Data
-	port   *port.Port      // set by Start
+	port   *mux.Port       // set by Start
 	ctx    context.Context // ends when the peer begins to stop
 
 	step   sync.Mutex // held during a step, which changes the marker and may start Raft
@@ -165,7 +165,7 @@ func Open(opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o 
 		return nil, nil, err
 	}
 	if m != nil && m.GetSelf() != c.ID {
-		return nil, nil, fmt.Errorf("%w: %s holds the data of peer %q, this peer is %q: check --data-dir and --id; nothing was changed", port.ErrForeignData, c.Dir, m.GetSelf(), c.ID)
+		return nil, nil, fmt.Errorf("%w: %s holds the data of peer %q, this peer is %q: check --data-dir and --id; nothing was changed", mux.ErrForeignData, c.Dir, m.GetSelf(), c.ID)
 	}
 	switch m.GetPhase() {
 	case peerpb.Phase_PHASE_RECOVERING:
@@ -184,7 +184,7 @@ func Open(opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o 
 
 // Start sets the port through which this peer reaches the others. It runs Raft when the cluster has
 // formed before.
-func (ms *Members) Start(p *port.Port) error {
+func (ms *Members) Start(p *mux.Port) error {
 	ms.port = p
 	if _, _, formed := ms.Identity(); formed {
 		ms.unverified.Store(true)

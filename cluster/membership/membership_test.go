@@ -16,8 +16,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
@@ -97,7 +97,7 @@ func aMember(t *testing.T, log Log) (ms *Members, dir string) {
 	t.Cleanup(func() { testkit.Must(t, data.Close()) })
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)
-	p := port.New(t.Context(), port.Config{ID: "n1", Listener: ln, Security: testkit.NewAuthority(t).Identity(t, "n1"), Logger: quiet, DialTimeout: time.Second, ConnAge: time.Hour,
+	p := mux.New(t.Context(), mux.Config{ID: "n1", Listener: ln, Security: testkit.NewAuthority(t).Identity(t, "n1"), Logger: quiet, DialTimeout: time.Second, ConnAge: time.Hour,
 		DialTCP: func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no peer runs here") }}, nil)
 	t.Cleanup(p.Close)
 	testkit.Must(t, ms.Start(p))
@@ -129,7 +129,7 @@ func TestChangesAreDecidedOnTheConfiguration(t *testing.T) {
 		"a dead voter goes":         {silent: []string{"n2"}, do: func(ctx context.Context) error { return ms.Remove(ctx, "n2") }, change: "RemoveServer n2"},
 		"a voter too many would go": {silent: []string{"n3"}, do: func(ctx context.Context) error { return ms.Demote(ctx, "n2") }, want: ErrQuorumAtRisk},
 		"a dead learner goes":       {silent: []string{"n3", "n4"}, do: func(ctx context.Context) error { return ms.Remove(ctx, "n4") }, change: "RemoveServer n4"},
-		"a stranger":                {do: func(ctx context.Context) error { return ms.Promote(ctx, "n9") }, want: port.ErrUnknownPeer},
+		"a stranger":                {do: func(ctx context.Context) error { return ms.Promote(ctx, "n9") }, want: mux.ErrUnknownPeer},
 	} {
 		log.silent, log.behind, log.changes = c.silent, c.behind, nil
 		err := c.do(t.Context())

@@ -7,13 +7,13 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
 )
 
 // Form answers the calls of a peer that forms the cluster.
 func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
-	from, err := port.Caller(ctx)
+	from, err := mux.Caller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -25,7 +25,7 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 		if !ms.running.Load() {
 			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
 		}
-		if !errors.Is(err, ErrPeersDiffer) && !errors.Is(err, port.ErrForeignData) && !errors.Is(err, ErrNotRestoring) {
+		if !errors.Is(err, ErrPeersDiffer) && !errors.Is(err, mux.ErrForeignData) && !errors.Is(err, ErrNotRestoring) {
 			verdict = peerpb.FormResponse_VERDICT_FAILED
 		}
 	}
@@ -45,7 +45,7 @@ func (ms *Members) formFor(from string, req *peerpb.FormRequest) (peerpb.FormRes
 	m := ms.marker.Load()
 	if m != nil && (string(m.GetClusterId()) != string(req.GetClusterId()) || m.GetIncarnation() != req.GetIncarnation()) {
 		return peerpb.FormResponse_VERDICT_FOREIGN, fmt.Errorf("%w: peer %s forms cluster %x, this peer holds data of cluster %x",
-			port.ErrForeignData, from, req.GetClusterId(), m.GetClusterId())
+			mux.ErrForeignData, from, req.GetClusterId(), m.GetClusterId())
 	}
 	if m.GetPhase() >= peerpb.Phase_PHASE_READY {
 		// A crash or an error came after the marker was written, and before Raft started.
@@ -120,7 +120,7 @@ func (ms *Members) becomeReady() error {
 
 func (ms *Members) readyLocked() error {
 	if ms.ctx.Err() != nil {
-		return port.ErrStopped
+		return mux.ErrStopped
 	}
 	if ms.marker.Load().GetPhase() < peerpb.Phase_PHASE_READY {
 		if err := ms.setMarker(ms.marker.Load(), peerpb.Phase_PHASE_READY); err != nil {

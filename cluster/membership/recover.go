@@ -12,9 +12,9 @@ import (
 	"github.com/hashicorp/raft"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftlogger"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
@@ -65,7 +65,7 @@ type Recovery struct {
 	// Others holds the reports of the other survivors.
 	Others []Report
 	// StateMachine is an empty state machine. Recover feeds it the data, and then discards it.
-	StateMachine machine.StateMachine
+	StateMachine raftfsm.StateMachine
 	Logger       *slog.Logger // default: discard
 	// Force permits a recovery although a report in Others is newer.
 	Force bool
@@ -127,7 +127,7 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 		case o.ID == before.ID:
 			return before, 0, fmt.Errorf("%w: a report on %s itself", ErrInvalidChange, o.ID)
 		case o.ClusterID != before.ClusterID:
-			return before, 0, fmt.Errorf("%w: peer %s is of cluster %x, this data of %x", port.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
+			return before, 0, fmt.Errorf("%w: peer %s is of cluster %x, this data of %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
 		case o.Incarnation > before.Incarnation:
 			return before, 0, fmt.Errorf("%w: peer %s is of incarnation %d, this data of %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
 		case o.Incarnation == before.Incarnation && o.Newer(before) && !r.Force:
@@ -277,7 +277,7 @@ func (p *stopped) fold(r Recovery, plan *peerpb.Recovery) error {
 		return nil
 	}
 	var failed error
-	sm := machine.New(r.StateMachine, func(err error) { failed = errors.Join(failed, err) }, nil)
+	sm := raftfsm.New(r.StateMachine, func(err error) { failed = errors.Join(failed, err) }, nil)
 	after := uint64(0)
 	if len(list) > 0 {
 		_, rc, err := p.data.Snapshots.Open(list[0].ID)

@@ -10,8 +10,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/spike-ha/spike-ha/cluster/internal/machine"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftlogger"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/internal/durable"
@@ -29,7 +29,7 @@ type Seeding struct {
 	Index, Term uint64
 	// StateIndex and StateTerm belong to the last command that is included in State.
 	StateIndex, StateTerm uint64
-	State                 machine.Snapshot
+	State                 raftfsm.Snapshot
 	Logger                *slog.Logger // default: discard
 }
 
@@ -91,7 +91,7 @@ func (s Seeding) fill(data *storage.Data, id, address string) error {
 	if err != nil {
 		return err
 	}
-	if err := machine.Write(sink, s.State, s.StateIndex, s.StateTerm); err != nil {
+	if err := raftfsm.Write(sink, s.State, s.StateIndex, s.StateTerm); err != nil {
 		return err
 	}
 	// Without this, the first leader would begin in a lower term than its data has.

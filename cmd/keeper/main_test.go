@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
 )
 
 // TestMain lets the test binary act as the program, by calling main itself.

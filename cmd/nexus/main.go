@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/spike-ha/spike-ha/node"
+	"github.com/spike-ha/spike-ha/internal/node"
 )
 
 func main() {

@@ -12,8 +12,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
 func main() {

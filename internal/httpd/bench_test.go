@@ -23,7 +23,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/gate"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/httpd"
 )
 
@@ -50,8 +50,8 @@ func runServer(kind string) {
 	check(err)
 	config, err := selfSigned()
 	check(err)
-	places := gate.Limits{All: 99, Each: 99}
-	g := gate.New(tcp, gate.Config{TLS: config, Places: places, Caller: func(tls.ConnectionState) (string, bool, error) { return "", false, nil }})
+	places := connlimit.Limits{All: 99, Each: 99}
+	g := connlimit.New(tcp, connlimit.Config{TLS: config, Places: places, Caller: func(tls.ConnectionState) (string, bool, error) { return "", false, nil }})
 	s := quiet(func(w http.ResponseWriter, r *http.Request) {
 		body := make([]byte, r.ContentLength)
 		io.ReadFull(r.Body, body)

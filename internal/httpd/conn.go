@@ -222,10 +222,10 @@ func (r *resumed) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// NetConn is for package gate.
+// NetConn is for package connlimit.
 func (r *resumed) NetConn() net.Conn { return r.Conn }
 
-// resumedTLS has the other methods of a *tls.Conn, too. net/http and package gate need some.
+// resumedTLS has the other methods of a *tls.Conn, too. net/http and package connlimit need some.
 type resumedTLS struct {
 	*tls.Conn
 	bytes *resumed

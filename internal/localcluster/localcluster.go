@@ -23,8 +23,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/identity/devca"
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
 // TrustDomain is SPIKE's default trust domain, so that SPIKE's programs need no other setting.

@@ -105,7 +105,7 @@ func TestAskersModel(t *testing.T) {
 }
 
 // A peer that cannot unseal itself stays within the limit, however long it tries, and even if five
-// peers share one identity. The pauses are those of runUnseal in package custody.
+// peers share one identity. The pauses are those of runUnseal in package keymanager.
 func TestUnsealingIsWithinTheLimits(t *testing.T) {
 	t.Parallel()
 	clock := &hands{time.Unix(1000, 0)}

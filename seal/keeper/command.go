@@ -15,12 +15,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/logs"
-	"github.com/spike-ha/spike-ha/internal/monitor"
-	"github.com/spike-ha/spike-ha/internal/settings"
-	"github.com/spike-ha/spike-ha/internal/systemd"
-	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/internal/daemon/logs"
+	"github.com/spike-ha/spike-ha/internal/daemon/settings"
+	"github.com/spike-ha/spike-ha/internal/daemon/systemd"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/metrics"
 	"github.com/spike-ha/spike-ha/seal"
 )
 
@@ -144,7 +144,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	server := NewServer(o)
 	ready := func() error { return source.Check(time.Now()) }
 	if c.MetricsListen != "" {
-		port, err := monitor.Listen(c.MetricsListen, monitor.Config{Live: alive, Ready: ready, Logger: log, Collect: metrics{server, source, !c.Development}.collect})
+		port, err := metrics.Listen(c.MetricsListen, metrics.Config{Live: alive, Ready: ready, Logger: log, Collect: collector{server, source, !c.Development}.collect})
 		if err != nil {
 			return errors.Join(err, l.Close())
 		}

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/memscan"
+	"github.com/spike-ha/spike-ha/internal/testutil/memscan"
 	"github.com/spike-ha/spike-ha/seal/keeper"
 )
 

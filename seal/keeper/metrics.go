@@ -3,23 +3,23 @@ package keeper
 import (
 	"time"
 
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/monitor"
-	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/metrics"
 	"github.com/spike-ha/spike-ha/seal"
 )
 
 // alive never fails: a restart would lose the shares, and helps a Keeper in no state.
 func alive() error { return nil }
 
-// metrics exports the state of a Keeper to Prometheus.
-type metrics struct {
+// collector exports the state of a Keeper to Prometheus.
+type collector struct {
 	server     *Server
 	source     *identity.Source
 	production bool // the development authority is an alarm
 }
 
-func (m metrics) collect(s monitor.Sink) {
+func (m collector) collect(s metrics.Sink) {
 	const alarm = "1 while this alarm is on; the log says what to do."
 	_, memory := seal.MemoryFault()
 	s.Gauge("spike_core_info", "Always 1; the release of this Keeper.", 1, "version", version.Release)

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"

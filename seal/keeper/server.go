@@ -16,10 +16,10 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
-	"github.com/spike-ha/spike-ha/internal/gate"
-	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
@@ -77,7 +77,7 @@ type Server struct {
 	started time.Time
 	vault   *vault
 	askers  *askers
-	port    atomic.Pointer[gate.Gate] // nil before Serve
+	port    atomic.Pointer[connlimit.Gate] // nil before Serve
 	log     *slog.Logger
 }
 
@@ -96,11 +96,11 @@ func NewServer(o ServerOptions) *Server {
 func (s *Server) Holds() []HeldSlot { return s.vault.slots() }
 
 // connections returns the state of the Keeper's port.
-func (s *Server) connections() gate.Stats {
+func (s *Server) connections() connlimit.Stats {
 	if port := s.port.Load(); port != nil {
 		return port.Stats()
 	}
-	return gate.Stats{}
+	return connlimit.Stats{}
 }
 
 const (
@@ -117,8 +117,8 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 	s.name = strings.TrimPrefix(source.ID().Path(), "/spike/keeper/")
 	config, n := source.Server(s.o.Trust.admits, "http/1.1"), s.o.MaxConnections
 	// Peers have places of their own, so that Bootstrap cannot keep a peer from its share.
-	port := gate.New(l, gate.Config{TLS: config, Caller: s.holder, Reserved: gate.Limits{All: n, Each: max(1, n/4)},
-		Places: gate.Limits{All: max(1, n/8), Each: max(1, n/16)}, Handshake: headerTimeout, Changed: source.Changed, Logger: s.log})
+	port := connlimit.New(l, connlimit.Config{TLS: config, Caller: s.holder, Reserved: connlimit.Limits{All: n, Each: max(1, n/4)},
+		Places: connlimit.Limits{All: max(1, n/8), Each: max(1, n/16)}, Handshake: headerTimeout, Changed: source.Changed, Logger: s.log})
 	s.port.Store(port)
 	h := &http.Server{
 		Handler:           s,

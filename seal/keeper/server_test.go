@@ -20,7 +20,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
@@ -200,7 +200,7 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 	for n, production := range []bool{false, true} {
 		registry := prometheus.NewRegistry()
 		registry.MustRegister(prometheus.CollectorFunc(func(out chan<- prometheus.Metric) {
-			metrics{k.Server, keylessSource(), production}.collect(out)
+			collector{k.Server, keylessSource(), production}.collect(out)
 		}))
 		families, err := registry.Gather()
 		if err != nil {

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

@@ -10,7 +10,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 )
 
 // target is a server that runs already.

@@ -13,8 +13,8 @@ import (
 
 	"github.com/spiffe/spike-sdk-go/api"
 
-	"github.com/spike-ha/spike-ha/node"
-	"github.com/spike-ha/spike-ha/node/nodetest"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
 // sdkVersion is the tested version, which docs/compatibility.md names.

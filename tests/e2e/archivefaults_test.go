@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/s3server"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

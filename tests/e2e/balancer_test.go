@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

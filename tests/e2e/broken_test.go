@@ -6,7 +6,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/internal/failpoint"
-	"github.com/spike-ha/spike-ha/internal/s3server"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

@@ -14,10 +14,10 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
-	"github.com/spike-ha/spike-ha/internal/process"
-	"github.com/spike-ha/spike-ha/internal/race"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	"github.com/spike-ha/spike-ha/internal/testutil/race"
 	"github.com/spike-ha/spike-ha/seal/recoveryfile"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"

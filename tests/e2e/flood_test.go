@@ -15,8 +15,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 )
 
 // rotated waits until no record is under a retired data key and those keys are archived.

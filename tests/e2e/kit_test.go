@@ -17,12 +17,12 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	// The import makes a cached test result invalid when the programs change.
 	_ "github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/internal/race"
-	_ "github.com/spike-ha/spike-ha/node"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	_ "github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/race"
 )
 
 var (

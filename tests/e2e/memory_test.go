@@ -10,8 +10,8 @@ import (
 	"github.com/cloudflare/circl/group"
 	"github.com/cloudflare/circl/secretsharing"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/memscan"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/memscan"
 )
 
 // Real peers are used heavily and then sealed. Their memory must contain neither the root key nor

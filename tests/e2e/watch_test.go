@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 )
 
 // Each peer in turn is killed during 'spikectl secret watch'. The command reports every change once

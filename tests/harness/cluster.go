@@ -20,13 +20,13 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
-	"github.com/spike-ha/spike-ha/identity/devca"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
-	"github.com/spike-ha/spike-ha/internal/process"
-	"github.com/spike-ha/spike-ha/internal/s3server"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness/faultfs"
 )

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
 // detour delays or drops packets. It is a port of the bridge whose other end is this process. The

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/tests/harness/faultfs"
 )
 

@@ -5,7 +5,7 @@ package harness
 import (
 	"errors"
 
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
 // network is not available on this system.

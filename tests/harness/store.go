@@ -6,7 +6,7 @@ import (
 	"net"
 	"os"
 
-	"github.com/spike-ha/spike-ha/internal/s3server"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
 
 // openStore starts the S3 server with a proxy before it. It returns the arguments that make a peer

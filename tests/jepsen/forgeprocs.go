@@ -12,8 +12,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/harness/faultfs"

@@ -30,7 +30,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/version"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/tests/jepsen/forged"
 	"github.com/spike-ha/spike-ha/tests/jepsen/nemesis"
 	"github.com/spike-ha/spike-ha/tests/jepsen/report"

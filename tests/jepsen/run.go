@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/s3server"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 	"github.com/spike-ha/spike-ha/tests/jepsen/nemesis"

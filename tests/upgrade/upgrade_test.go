@@ -14,13 +14,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	// The import makes a cached test result invalid when the programs change.
 	_ "github.com/spike-ha/spike-ha/cli"
 	"github.com/spike-ha/spike-ha/fsm"
-	"github.com/spike-ha/spike-ha/internal/pause"
-	"github.com/spike-ha/spike-ha/internal/process"
-	_ "github.com/spike-ha/spike-ha/node"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	_ "github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -203,7 +203,7 @@ func (u *upgrading) keepers(what string, i int) {
 	u.restart(u.Keeper(i), u.now)
 	u.eventually("all Keepers have their shares: "+what, func() error {
 		// A peer of the previous version passes every request on, beyond the limit of the Keepers.
-		pause.For(u.t.Context(), 100*time.Millisecond)
+		wait.Sleep(u.t.Context(), 100*time.Millisecond)
 		s, err := u.operator.VerifyKeepers(u.t.Context()) // the status may be a second old
 		if err != nil {
 			return err

@@ -15,10 +15,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
-	"github.com/spike-ha/spike-ha/internal/process"
-	"github.com/spike-ha/spike-ha/internal/race"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	"github.com/spike-ha/spike-ha/internal/testutil/race"
 )
 
 const patience = 60 * time.Second

@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
 // ErrRunning means that another supervisor uses the directory.

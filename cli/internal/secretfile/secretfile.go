@@ -20,7 +20,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/magiconair/properties"
-	"gopkg.in/yaml.v3"
+	"go.yaml.in/yaml/v3"
 
 	"github.com/spike-ha/spike-ha/secret"
 )

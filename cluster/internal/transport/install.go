@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
@@ -98,7 +98,7 @@ func (t *Transport) Install(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
 
 func (s *installs) take(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
 	if !s.Begin() {
-		rpc.Respond(nil, port.ErrStopped)
+		rpc.Respond(nil, mux.ErrStopped)
 		return
 	}
 	go func() {
@@ -110,7 +110,7 @@ func (s *installs) take(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
 		if resp.Response == nil {
 			resp.Response = &raft.InstallSnapshotResponse{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
 		}
-		if !errors.Is(resp.Error, errSuperseded) && !errors.Is(resp.Error, port.ErrStopped) && !joined {
+		if !errors.Is(resp.Error, errSuperseded) && !errors.Is(resp.Error, mux.ErrStopped) && !joined {
 			if resp.Error != nil {
 				s.failures.Add(1)
 			}
@@ -173,7 +173,7 @@ func (s *installs) known(key installKey) (raft.RPCResponse, bool) {
 func (s *installs) open(key installKey) (mine, same *install, err error) {
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
-		return nil, nil, fmt.Errorf("%w: snapshot of %d bytes", port.ErrTooLarge, key.size)
+		return nil, nil, fmt.Errorf("%w: snapshot of %d bytes", mux.ErrTooLarge, key.size)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -224,7 +224,7 @@ func (s *installs) join(same *install) raft.RPCResponse {
 	case <-same.done:
 		return same.resp
 	case <-s.done:
-		return raft.RPCResponse{Error: port.ErrStopped}
+		return raft.RPCResponse{Error: mux.ErrStopped}
 	}
 }
 
@@ -258,7 +258,7 @@ func (s *installs) turn(mine *install, err error) bool {
 		case <-before.done:
 		case <-mine.gone:
 		case <-s.done:
-			err = port.ErrStopped
+			err = mux.ErrStopped
 		}
 	}
 }
@@ -271,7 +271,7 @@ func (s *installs) hand(mine *install, req *raft.InstallSnapshotRequest) {
 	}
 	if !ok {
 		answer := make(chan raft.RPCResponse, 1)
-		resp = raft.RPCResponse{Error: port.ErrStopped}
+		resp = raft.RPCResponse{Error: mux.ErrStopped}
 		select {
 		case s.out <- raft.RPC{Command: req, Reader: mine.file, RespChan: answer}:
 			s.mu.Lock()

@@ -21,7 +21,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/internal/heartbeat"
 )
 
@@ -194,7 +194,7 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args
 		*resp = *answer
 		return err
 	case <-timer.C:
-		return fmt.Errorf("%w (%s)", port.ErrSilentPeer, id)
+		return fmt.Errorf("%w (%s)", mux.ErrSilentPeer, id)
 	}
 }
 

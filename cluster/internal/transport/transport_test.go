@@ -15,7 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
-	"github.com/spike-ha/spike-ha/cluster/internal/port"
+	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 	"github.com/spike-ha/spike-ha/internal/heartbeat"
 )
@@ -41,7 +41,7 @@ type deafStream struct {
 }
 
 func (deafStream) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) {
-	return nil, port.ErrStopped
+	return nil, mux.ErrStopped
 }
 
 func newDeafTransport(t *testing.T, grace time.Duration, p func() (heartbeat.Peek, bool)) *Transport {
@@ -145,8 +145,8 @@ func TestInstallsThatAreNotForRaft(t *testing.T) {
 		want        error
 	}{
 		{"short", 10, 11, 100, errShort},
-		{"too large", 10, 1 << 62, 100, port.ErrTooLarge},
-		{"negative", 0, -1, 100, port.ErrTooLarge},
+		{"too large", 10, 1 << 62, 100, mux.ErrTooLarge},
+		{"negative", 0, -1, 100, mux.ErrTooLarge},
 		{"known", 10, 10, 40, nil},
 		{"known since long", 10, 10, 4, nil},
 	} {

@@ -12,11 +12,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/gateway/blobs"
-	"github.com/spike-ha/spike-ha/gateway/catalogue"
-	"github.com/spike-ha/spike-ha/gateway/provider"
-	"github.com/spike-ha/spike-ha/internal/s3server"
-	"github.com/spike-ha/spike-ha/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
 
 // Canary is in every content and name that no store may see.
@@ -47,7 +47,7 @@ func Place(name string) placement.Store {
 type Store struct {
 	*s3server.Proxy
 	Direct *s3server.Server
-	Config provider.Config
+	Config backend.Config
 	log    string
 }
 
@@ -60,7 +60,7 @@ func StartStore(t testing.TB, name string) *Store {
 	s.Proxy = s.Direct.Proxy(t, 1)
 	authority, err := os.ReadFile(s.CA)
 	Check(t, err)
-	s.Config = provider.Config{Store: Place(name), Endpoint: "https://" + s.Address, Bucket: "blobs", Access: s.Access, Secret: s.Secret, Authorities: string(authority)}
+	s.Config = backend.Config{Store: Place(name), Endpoint: "https://" + s.Address, Bucket: "blobs", Access: s.Access, Secret: s.Secret, Authorities: string(authority)}
 	return s
 }
 
@@ -73,7 +73,7 @@ func (s *Store) HasSeen(t testing.TB, text string) bool {
 }
 
 // Files returns the paths of all files in one folder of the server's buckets.
-func (s *Store) Files(t testing.TB, folder blobs.Folder) (paths []string) {
+func (s *Store) Files(t testing.TB, folder blob.Folder) (paths []string) {
 	t.Helper()
 	Check(t, filepath.WalkDir(s.Data, func(path string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() && strings.Contains(path[len(s.Data):], "/"+string(folder)+"/") {
@@ -88,9 +88,9 @@ func (s *Store) Files(t testing.TB, folder blobs.Folder) (paths []string) {
 }
 
 // Catalogue returns a new catalogue in SQLite.
-func Catalogue(t testing.TB) *catalogue.Catalogue {
+func Catalogue(t testing.TB) *catalog.Catalogue {
 	t.Helper()
-	c, err := catalogue.OpenSQLite(t.Context(), filepath.Join(t.TempDir(), "odd ?name#.db"))
+	c, err := catalog.OpenSQLite(t.Context(), filepath.Join(t.TempDir(), "odd ?name#.db"))
 	Check(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
@@ -98,8 +98,8 @@ func Catalogue(t testing.TB) *catalogue.Catalogue {
 
 // Rig is a catalogue with active stores, without a gateway around them.
 type Rig struct {
-	Catalogue *catalogue.Catalogue
-	Blobs     *blobs.Stores
+	Catalogue *catalog.Catalogue
+	Blobs     *blob.Stores
 	Stores    map[string]*Store
 	Log       *slog.Logger
 }
@@ -108,11 +108,11 @@ type Rig struct {
 func NewRig(t testing.TB, names ...string) *Rig {
 	t.Helper()
 	r := &Rig{Catalogue: Catalogue(t), Stores: map[string]*Store{}, Log: slog.New(slog.DiscardHandler)}
-	r.Blobs = blobs.New(r.Catalogue.Origin(), 40<<20, r.Log)
-	members := map[string]blobs.Member{}
+	r.Blobs = blob.New(r.Catalogue.Origin(), 40<<20, r.Log)
+	members := map[string]blob.Member{}
 	for _, name := range names {
 		r.Stores[name] = StartStore(t, name)
-		members[name] = blobs.Member{Store: provider.Open(r.Stores[name].Config), Active: true}
+		members[name] = blob.Member{Store: backend.Open(r.Stores[name].Config), Active: true}
 		Check(t, r.Catalogue.Register(t.Context(), Place(name), "blobs", nil))
 	}
 	r.Blobs.Use(members)
@@ -123,11 +123,11 @@ func NewRig(t testing.TB, names ...string) *Rig {
 // Put stores an object with two copies in a new bucket, and returns that bucket's id.
 func (r *Rig) Put(t testing.TB, bucket string, lock placement.Lock) int64 {
 	t.Helper()
-	to := blobs.Target{Folder: blobs.Objects, Key: blobs.NewKey(), Rule: placement.Rule{Class: placement.Classes[1], Lock: lock}}
-	Check(t, r.Catalogue.CreateBucket(t.Context(), catalogue.Bucket{ID: to.Key.ID(), Name: bucket, Rule: to.Rule}))
+	to := blob.Target{Folder: blob.Objects, Key: blob.NewKey(), Rule: placement.Rule{Class: placement.Classes[1], Lock: lock}}
+	Check(t, r.Catalogue.CreateBucket(t.Context(), catalog.Bucket{ID: to.Key.ID(), Name: bucket, Rule: to.Rule}))
 	c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(Bytes(100)), 100)
 	Check(t, err)
-	_, err = r.Catalogue.Put(t.Context(), to.Key.ID(), catalogue.Object{Key: Canary, Segments: c.Segments}, c.Blobs, nil)
+	_, err = r.Catalogue.Put(t.Context(), to.Key.ID(), catalog.Object{Key: Canary, Segments: c.Segments}, c.Blobs, nil)
 	Check(t, err)
 	return to.Key.ID()
 }
@@ -135,6 +135,6 @@ func (r *Rig) Put(t testing.TB, bucket string, lock placement.Lock) int64 {
 // Delete deletes what Put has made.
 func (r *Rig) Delete(t testing.TB, bucket int64) {
 	t.Helper()
-	_, err := r.Catalogue.Delete(t.Context(), bucket, catalogue.Deletion{Key: Canary})
+	_, err := r.Catalogue.Delete(t.Context(), bucket, catalog.Deletion{Key: Canary})
 	Check(t, errors.Join(err, r.Catalogue.DeleteBucket(t.Context(), bucket)))
 }

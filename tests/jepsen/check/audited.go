@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/audit"
+	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 

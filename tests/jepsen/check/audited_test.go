@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/audit"
+	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/tests/jepsen/check"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )

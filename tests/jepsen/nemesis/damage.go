@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/cluster"
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

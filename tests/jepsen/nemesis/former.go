@@ -17,8 +17,8 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/api/client"
-	"github.com/spike-ha/spike-ha/identity"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -124,7 +124,7 @@ func (a *formerMember) Accept() (net.Conn, error) {
 	return nil, net.ErrClosed
 }
 
-// Dial connects to the voter with the given id, and sends the hello of cluster/internal/port.
+// Dial connects to the voter with the given id, and sends the hello of cluster/internal/mux.
 func (a *formerMember) Dial(to raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	config := a.source.Client(func(spiffeid.ID) error { return nil }, "spike-raft/1")
 	address := a.t.PeerListen(slices.Index(names(a.t.peers()), string(to)))

@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/spike-ha/spike-ha/api/client"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

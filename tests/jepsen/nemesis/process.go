@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

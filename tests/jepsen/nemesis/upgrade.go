@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/fsm"
-	"github.com/spike-ha/spike-ha/internal/process"
+	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 

@@ -1,0 +1,143 @@
+package objects
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+const (
+	connectWithin  = 3 * time.Second // for TCP, and again for TLS
+	maxAnswerBytes = 4 << 20
+)
+
+// Client calls the control port of a set of gateways. It is safe for concurrent use.
+//
+// A call tries the addresses in order, each once, until a gateway is available. The caller's
+// context bounds the call. Every error is a *secret.Error. A change whose answer is lost is not
+// sent again, and fails with secret.CodeUnknown.
+type Client struct {
+	addresses []string
+	transport *http.Transport
+}
+
+// NewClient returns a client for addresses of the form https://host:port or host:port. config
+// must present the caller's SVID, and should accept only identity.Gateway.
+func NewClient(addresses []string, config *tls.Config) *Client {
+	return &Client{slices.Clone(addresses), &http.Transport{
+		DialContext:         (&net.Dialer{Timeout: connectWithin}).DialContext,
+		TLSClientConfig:     config.Clone(),
+		TLSHandshakeTimeout: connectWithin,
+		ForceAttemptHTTP2:   true,
+		// Calls are rare. A new connection has the newest SVID, and shows that the gateway is
+		// alive before a change is sent.
+		DisableKeepAlives: true,
+	}}
+}
+
+// Close releases the client's connections.
+func (c *Client) Close() { c.transport.CloseIdleConnections() }
+
+// Credentials returns temporary S3 credentials for the caller's SPIFFE id.
+func (c *Client) Credentials(ctx context.Context) (Credentials, error) {
+	return call[Credentials](ctx, c, RouteCredentials, struct{}{})
+}
+
+// Status describes the stores and the repairs.
+func (c *Client) Status(ctx context.Context) (Status, error) {
+	return call[Status](ctx, c, RouteStatus, struct{}{})
+}
+
+// Add adds a store, or replaces its credentials.
+func (c *Client) Add(ctx context.Context, r AddRequest) (Status, error) {
+	return call[Status](ctx, c, RouteAdd, r)
+}
+
+// Drain begins or cancels a drain. It returns before the copies have moved.
+func (c *Client) Drain(ctx context.Context, r DrainRequest) (Status, error) {
+	return call[Status](ctx, c, RouteDrain, r)
+}
+
+// Remove removes a store.
+func (c *Client) Remove(ctx context.Context, r RemoveRequest) (Status, error) {
+	return call[Status](ctx, c, RouteRemove, r)
+}
+
+func call[A any](ctx context.Context, c *Client, route string, request any) (none A, err error) {
+	body, err := json.Marshal(request)
+	if err != nil {
+		return none, secret.Invalid("request", "it cannot be written as JSON")
+	}
+	var failure *secret.Error
+	for _, address := range c.addresses {
+		var answer A
+		e := c.post(ctx, address, route, body, &answer)
+		switch {
+		case e == nil:
+			return answer, nil
+		case e.Code != secret.CodeUnavailable:
+			return none, e
+		case failure == nil || e.Cause == nil: // a gateway's own reason says more than silence
+			failure = e
+		}
+	}
+	if failure == nil {
+		failure = secret.Invalid("gateway", "no address is given")
+	}
+	return none, failure
+}
+
+// post makes one attempt. It follows no redirect, because the body may hold credentials.
+func (c *Client) post(ctx context.Context, address, route string, body []byte, answer any) *secret.Error {
+	var isConnected atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { isConnected.Store(true) },
+	})
+	lost := func(cause error) *secret.Error {
+		e := secret.Errorf(secret.CodeUnavailable, "the gateway %s does not answer", address)
+		if isConnected.Load() && route != RouteCredentials && route != RouteStatus {
+			e.Code = secret.CodeUnknown
+			e.Message += "; the change may have been made: see 'spikectl object store status'"
+		}
+		e.Cause = cause
+		return e
+	}
+	base, err := client.ParseAddress(address)
+	if err != nil {
+		return secret.Invalid("gateway", "an address is written https://host:port")
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, base+route, bytes.NewReader(body))
+	if err != nil {
+		return lost(err)
+	}
+	request.Header.Set("Content-Type", "application/json")
+	response, err := c.transport.RoundTrip(request)
+	if err != nil {
+		return lost(err)
+	}
+	defer response.Body.Close()
+	decoder := json.NewDecoder(io.LimitReader(response.Body, maxAnswerBytes))
+	if response.StatusCode == http.StatusOK {
+		if err := decoder.Decode(answer); err != nil {
+			return lost(err)
+		}
+		return nil
+	}
+	var refusal Error
+	if decoder.Decode(&refusal) != nil || refusal.Code == "" {
+		return lost(fmt.Errorf("status %d without a reason", response.StatusCode))
+	}
+	return &secret.Error{Code: secret.Code(refusal.Code), Message: refusal.Message}
+}

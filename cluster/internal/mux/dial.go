@@ -1,0 +1,133 @@
+package mux
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// headStart is the time that an address has before the next one is tried as well.
+const headStart = 100 * time.Millisecond
+
+// dial connects to the peer id at the first address that answers. The error has the result of each
+// address.
+func (p *Port) dial(ctx context.Context, id, alpn string) (*Conn, error) {
+	list := p.directory.Places(id)
+	if len(list) == 0 {
+		return nil, fmt.Errorf("%w: %s", ErrUnknownPeer, id)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	type result struct {
+		c       *Conn
+		address string
+		err     error
+	}
+	results := make(chan result)
+	failed := make([]error, 0, len(list))
+	started, under := 0, 0
+	start := func() {
+		address := list[started]
+		started++
+		under++
+		go func() {
+			c, err := p.dialAt(ctx, id, address, alpn)
+			if err == nil && alpn == alpnRaft {
+				end := context.AfterFunc(ctx, func() { _ = c.Close() })
+				err = p.introduce(c)
+				if !end() && err == nil {
+					err = ctx.Err()
+				}
+				if err != nil {
+					_ = c.Close()
+					err = fmt.Errorf("peer %s at %s: %w", id, address, err)
+				}
+			}
+			results <- result{c, address, err}
+		}()
+	}
+	start()
+	for {
+		var next <-chan time.Time
+		if started < len(list) {
+			next = time.After(headStart)
+		}
+		select {
+		case <-next:
+			start()
+			continue
+		case r := <-results:
+			under--
+			if r.err == nil {
+				if alpn == alpnRaft { // the peer has confirmed that it belongs to this cluster
+					p.directory.Found(id, r.address)
+				}
+				go func() { // waits for the other attempts, which ctx ends
+					for range under {
+						if late := <-results; late.err == nil {
+							_ = late.c.Close()
+						}
+					}
+				}()
+				return r.c, nil
+			}
+			failed = append(failed, r.err)
+			switch {
+			case started < len(list):
+				start()
+			case under == 0:
+				return nil, errors.Join(failed...)
+			}
+		}
+	}
+}
+
+// FindAt returns nil when the peer id answers at the address, and belongs to this cluster.
+func (p *Port) FindAt(ctx context.Context, id, address string) error {
+	ctx, cancel := context.WithTimeout(ctx, p.DialTimeout)
+	defer cancel()
+	c, err := p.dialAt(ctx, id, address, alpnRaft)
+	if err == nil {
+		err = p.introduce(c)
+		_ = c.Close()
+	}
+	return err
+}
+
+// dialAt connects to the peer id at the address. It refuses any other peer.
+func (p *Port) dialAt(ctx context.Context, id, address, alpn string) (*Conn, error) {
+	conn, err := p.DialTCP(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	setStale(conn, p.Stale)
+	if alpn == alpnRaft {
+		conn = &movingConn{Conn: conn}
+	}
+	t := tls.Client(conn, hardened(p.Security.Client(id), alpn))
+	fail := func(err error) (*Conn, error) {
+		_ = conn.Close()
+		return nil, fmt.Errorf("peer %s at %s: %w", id, address, err)
+	}
+	if err := t.HandshakeContext(ctx); err != nil {
+		// This id is not verified, so it may only select the error.
+		if got, whoErr := p.Security.Peer(t.ConnectionState()); whoErr == nil && got != id {
+			err = fmt.Errorf("%w: %w", ErrWrongPeer, err)
+		}
+		return fail(err)
+	}
+	state := t.ConnectionState()
+	got, err := p.Security.Peer(state)
+	if err != nil {
+		return fail(fmt.Errorf("%w: %w", ErrWrongPeer, err))
+	}
+	if got != id {
+		return fail(fmt.Errorf("%w: it is %q", ErrWrongPeer, got))
+	}
+	if state.NegotiatedProtocol != alpn {
+		return fail(fmt.Errorf("it does not speak %s", alpn))
+	}
+	return p.adopt(t, id, false)
+}

@@ -1,0 +1,134 @@
+package mux
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+)
+
+// A Raft connection begins with a hello from the dialling side. The other side answers with one
+// byte. The hello has:
+//
+//	4 bytes   "SPKR"
+//	byte      version, now 1
+//	16 bytes  cluster id
+//	uint64    incarnation, big endian
+//	byte, n   id of the sender; must be the id in its certificate
+//	byte, n   id of the peer that the sender wants to reach
+const helloVersion = 1
+
+var helloMagic = []byte("SPKR")
+
+const (
+	helloOK byte = iota
+	helloForeign
+	helloNotYou
+	helloNotMe
+	helloNotReady
+	helloBad
+)
+
+var errHello = errors.New("malformed hello")
+
+type hello struct {
+	cluster     [16]byte
+	incarnation uint64
+	from, to    string
+}
+
+func (h hello) encode() []byte {
+	b := append([]byte(nil), helloMagic...)
+	b = append(b, helloVersion)
+	b = append(b, h.cluster[:]...)
+	b = binary.BigEndian.AppendUint64(b, h.incarnation)
+	b = append(append(b, byte(len(h.from))), h.from...)
+	return append(append(b, byte(len(h.to))), h.to...)
+}
+
+func readHello(r io.Reader) (h hello, err error) {
+	var head [4 + 1 + 16 + 8]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return h, err
+	}
+	if !bytes.Equal(head[:4], helloMagic) || head[4] != helloVersion {
+		return h, errHello
+	}
+	copy(h.cluster[:], head[5:])
+	h.incarnation = binary.BigEndian.Uint64(head[21:])
+	id := func() string {
+		var n [1]byte
+		if err == nil {
+			_, err = io.ReadFull(r, n[:])
+		}
+		if err == nil && (n[0] == 0 || n[0] > MaxID) {
+			err = errHello
+		}
+		if err != nil {
+			return ""
+		}
+		b := make([]byte, n[0])
+		_, err = io.ReadFull(r, b)
+		return string(b)
+	}
+	h.from = id()
+	h.to = id()
+	return h, err
+}
+
+// greet reads the hello on an accepted connection, and answers it.
+func (p *Port) greet(c *Conn) error {
+	h, err := readHello(c)
+	if err != nil {
+		_, _ = c.Write([]byte{helloBad})
+		return err
+	}
+	id, inc, ok := p.directory.Identity()
+	code, why := helloOK, error(nil)
+	switch {
+	case h.from != c.id:
+		code, why = helloNotYou, fmt.Errorf("%w: it says it is %q", ErrWrongPeer, h.from)
+	case h.to != p.ID:
+		code, why = helloNotMe, fmt.Errorf("%w: it wants %q", ErrWrongPeer, h.to)
+	case !ok || !p.directory.RaftRuns():
+		code, why = helloNotReady, ErrNotReady
+	case h.cluster != id || h.incarnation != inc:
+		code, why = helloForeign, fmt.Errorf("%w: it is of cluster %x incarnation %d, this peer of %x incarnation %d",
+			ErrForeignData, h.cluster, h.incarnation, id, inc)
+	}
+	if _, err := c.Write([]byte{code}); err != nil {
+		return err
+	}
+	return why
+}
+
+// introduce sends the hello on a connection that this peer dialled.
+func (p *Port) introduce(c *Conn) error {
+	cluster, inc, _ := p.directory.Identity()
+	_ = c.SetDeadline(time.Now().Add(p.DialTimeout))
+	if _, err := c.Write(hello{cluster, inc, p.ID, c.id}.encode()); err != nil {
+		return err
+	}
+	var code [1]byte
+	if _, err := io.ReadFull(c, code[:]); err != nil {
+		return err
+	}
+	c.mu.Lock()
+	c.answered = false
+	c.mu.Unlock()
+	_ = c.SetDeadline(time.Time{})
+	switch code[0] {
+	case helloOK:
+		return nil
+	case helloForeign:
+		return fmt.Errorf("%w: it belongs to another cluster or incarnation", ErrForeignData)
+	case helloNotYou, helloNotMe:
+		return ErrWrongPeer
+	case helloNotReady:
+		return ErrNotReady
+	default:
+		return errHello
+	}
+}

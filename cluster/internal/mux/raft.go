@@ -1,0 +1,36 @@
+package mux
+
+import (
+	"context"
+	"net"
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+// Stream is the part of the port that the Raft library uses. The library's "addresses" are server
+// ids, so it dials, pools and checks connections by the id of the peer. The port looks up the real
+// address at each dial. Votes are also recorded by id, and stay valid when an address changes.
+type Stream struct {
+	*handOff
+	port *Port
+}
+
+// Raft returns the stream with which the library's transport accepts and dials.
+func (p *Port) Raft() Stream { return Stream{p.raft, p} }
+
+// ServerAddr implements raft.ServerAddressProvider. It makes the library use ids as addresses.
+func (s Stream) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+	return raft.ServerAddress(id), nil
+}
+
+// Dial implements raft.StreamLayer.
+func (s Stream) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	if !s.port.directory.RaftRuns() {
+		return nil, ErrNotReady
+	}
+	// An unreachable peer must not delay a heartbeat for the whole RPC timeout.
+	ctx, cancel := context.WithTimeout(s.port.dialling, min(timeout, s.port.DialTimeout))
+	defer cancel()
+	return asConn(s.port.dial(ctx, string(address), alpnRaft))
+}

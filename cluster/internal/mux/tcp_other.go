@@ -1,0 +1,12 @@
+//go:build !linux
+
+package mux
+
+import (
+	"net"
+	"time"
+)
+
+func setStale(net.Conn, time.Duration) {}
+
+func unacked(net.Conn) int { return -1 }

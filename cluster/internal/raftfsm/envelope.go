@@ -1,0 +1,83 @@
+package raftfsm
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+)
+
+// An envelope is the data of one Raft entry. It holds the commands of many proposals:
+//
+//	byte     format, now 1
+//	uvarint  number of commands, 1..MaxCommands
+//	         per command: uvarint length, bytes
+//
+// No other bytes may follow. Numbers have their shortest form, so each list of commands has exactly
+// one encoding.
+const envelopeFormat = 1
+
+// MaxCommands is the largest number of commands in an entry.
+const MaxCommands = 256
+
+var (
+	errEnvelopeFormat = errors.New("unknown format of log entry")
+	errEnvelope       = errors.New("malformed log entry")
+)
+
+// Envelope returns the data of an entry with these commands.
+func Envelope(commands [][]byte) []byte {
+	n := 1 + binary.MaxVarintLen64
+	for _, c := range commands {
+		n += binary.MaxVarintLen32 + len(c)
+	}
+	b := make([]byte, 0, n)
+	b = append(b, envelopeFormat)
+	b = binary.AppendUvarint(b, uint64(len(commands)))
+	for _, c := range commands {
+		b = binary.AppendUvarint(b, uint64(len(c)))
+		b = append(b, c...)
+	}
+	return b
+}
+
+// Commands returns the commands of an entry, as slices into its data.
+func Commands(b []byte) ([][]byte, error) {
+	if len(b) == 0 {
+		return nil, fmt.Errorf("%w: empty", errEnvelope)
+	}
+	if b[0] != envelopeFormat {
+		return nil, fmt.Errorf("%w: %d", errEnvelopeFormat, b[0])
+	}
+	b = b[1:]
+	count, b, err := shortUvarint(b)
+	if err != nil {
+		return nil, err
+	}
+	if count == 0 || count > MaxCommands {
+		return nil, fmt.Errorf("%w: %d commands", errEnvelope, count)
+	}
+	commands := make([][]byte, 0, count)
+	for range count {
+		var n uint64
+		if n, b, err = shortUvarint(b); err != nil {
+			return nil, err
+		}
+		if n > uint64(len(b)) {
+			return nil, fmt.Errorf("%w: command of %d bytes in the last %d", errEnvelope, n, len(b))
+		}
+		commands = append(commands, b[:n:n])
+		b = b[n:]
+	}
+	if len(b) != 0 {
+		return nil, fmt.Errorf("%w: %d bytes too many", errEnvelope, len(b))
+	}
+	return commands, nil
+}
+
+func shortUvarint(b []byte) (uint64, []byte, error) {
+	v, n := binary.Uvarint(b)
+	if n <= 0 || n > 1 && b[n-1] == 0 {
+		return 0, nil, fmt.Errorf("%w: bad number", errEnvelope)
+	}
+	return v, b[n:], nil
+}

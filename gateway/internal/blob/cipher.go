@@ -1,0 +1,115 @@
+package blob
+
+import (
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/hkdf"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"io"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+)
+
+// Each blob has a random key. Its plaintext is cut into chunks, and each chunk is sealed with
+// AES-256-GCM. The nonce is the chunk's number and a flag for the last one. This is the STREAM
+// construction of Hoang, Reyhanitabar, Rogaway and Vizár (2015), which age and Tink use, too.
+
+const (
+	chunkSize  = 64 << 10
+	tagSize    = 16
+	sealedSize = chunkSize + tagSize
+)
+
+// ErrKey means that a key is not the one that a segment was encrypted for.
+var ErrKey = errors.New("the key does not open a segment")
+
+// Key encrypts the keys of blobs. Each bucket has one.
+type Key [32]byte
+
+// NewKey returns a random key.
+func NewKey() (k Key) {
+	rand.Read(k[:])
+	return k
+}
+
+// ID returns a positive number that names the key, and reveals nothing about it.
+func (k Key) ID() int64 { return int64(binary.BigEndian.Uint64(k.derive("id")) >> 1) }
+
+func (k Key) derive(purpose string) []byte {
+	return must(hkdf.Expand(sha256.New, k[:], "spike-gateway "+purpose, len(k)))
+}
+
+// wrapper returns the cipher for the key of one blob. It seals nothing else, so its nonce is fixed.
+func (k Key) wrapper(id catalog.BlobID) cipher.AEAD {
+	return newGCM(k.derive("blob " + string(id[:])))
+}
+
+func (k Key) wrap(s *catalog.Segment, blobKey []byte) {
+	k.wrapper(s.Blob).Seal(s.Key[:0], make([]byte, 12), blobKey, nil)
+}
+
+func (k Key) unwrap(s catalog.Segment) ([]byte, error) {
+	blobKey, err := k.wrapper(s.Blob).Open(nil, make([]byte, 12), s.Key[:], nil)
+	if err != nil {
+		return nil, ErrKey
+	}
+	return blobKey, nil
+}
+
+// Rewrap returns segments for the same blobs, under another key. So two buckets can share blobs, and
+// neither depends on the key of the other.
+func (k Key) Rewrap(segments []catalog.Segment, to Key) (result []catalog.Segment, err error) {
+	for _, s := range segments {
+		blobKey, err := k.unwrap(s)
+		if err != nil {
+			return nil, err
+		}
+		to.wrap(&s, blobKey)
+		result = append(result, s)
+	}
+	return result, nil
+}
+
+func newGCM(key []byte) cipher.AEAD { return must(cipher.NewGCM(must(aes.NewCipher(key)))) }
+
+// must is for calls that fail only for wrong sizes of keys.
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+// chunks returns the number of chunks in size bytes of plaintext.
+func chunks(size int) int { return (size + chunkSize - 1) / chunkSize }
+
+// blobSize returns the size of the blob for size bytes of plaintext.
+func blobSize(size int) int { return size + chunks(size)*tagSize }
+
+// nonce returns the nonce of a chunk in size bytes of plaintext.
+func nonce(chunk, size int) []byte {
+	n := make([]byte, 12)
+	binary.BigEndian.PutUint32(n[7:], uint32(chunk))
+	if chunk == chunks(size)-1 {
+		n[11] = 1
+	}
+	return n
+}
+
+// encrypt fills blob with the ciphertext of the next size bytes of body.
+func encrypt(blob, key []byte, body io.Reader, size int) error {
+	aead := newGCM(key)
+	for i := range chunks(size) {
+		plain := blob[i*sealedSize:][:min(chunkSize, size-i*chunkSize)]
+		if _, err := io.ReadFull(body, plain); errors.Is(err, io.EOF) {
+			return io.ErrUnexpectedEOF
+		} else if err != nil {
+			return err
+		}
+		aead.Seal(plain[:0], nonce(i, size), plain, nil)
+	}
+	return nil
+}

@@ -1,0 +1,62 @@
+package blob
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"slices"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+)
+
+// Repair reads the copies of a blob, and makes new ones until those in active stores meet its rule. It
+// needs no key, and deletes no copy that the blob had.
+//
+// An active store that does not answer may come back, so its copy still counts. verified is then false.
+func (s *Stores) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, verified bool, err error) {
+	if !s.CanMeet(b.Rule.Quorum()) {
+		return nil, false, catalog.ErrNoPlace
+	}
+	data, release, err := s.pool.acquire(ctx, "", b.Size)
+	if err != nil {
+		return nil, false, err
+	}
+	defer release()
+	holders := s.holders(Objects, b)
+	b.Copies, verified = nil, true
+	loaded := false                              // whether data is the blob
+	for _, h := range slices.Backward(holders) { // the best store last, so that its bytes stay in data
+		if !h.Active {
+			continue
+		}
+		err := h.load(ctx, b, data)
+		if err != nil && ctx.Err() == nil {
+			s.log.Warn("a repair found no good copy in a store", "store", h.Name, "name", h.name, "error", err)
+		}
+		if loaded = err == nil; !errors.Is(err, backend.ErrDamaged) {
+			b.Copies, verified = append(b.Copies, h.copy), verified && loaded
+		}
+	}
+	if !loaded && !slices.ContainsFunc(holders, func(h holder) bool { return h.load(ctx, b, data) == nil }) {
+		return nil, false, ErrNoCopy
+	}
+	copies, err = s.spread(ctx, Objects, b, b.Rule, data)
+	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
+	isDraining := slices.ContainsFunc(holders, func(h holder) bool { return !h.Active })
+	fewer, least := b.Rule, max(b.Rule.Quorum().Class.Copies, len(b.Copies)+1)
+	for fewer.Class.Copies--; errors.Is(err, ErrTooFew) && !isDraining && fewer.Class.Copies >= least; fewer.Class.Copies-- {
+		copies, err = s.spread(ctx, Objects, b, fewer, data)
+	}
+	return copies, verified, err
+}
+
+// load fills data with the holder's copy, and checks it.
+func (h holder) load(ctx context.Context, b catalog.Blob, data []byte) error {
+	err := h.Fill(ctx, h.name, 0, data)
+	if err == nil && sha256.Sum256(data) != b.Sum {
+		h.Report(backend.Lying)
+		return backend.ErrDamaged
+	}
+	return err
+}

@@ -1,0 +1,114 @@
+package nexuscache
+
+import (
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+type accessKey struct {
+	secret string
+	grant  authz.Grant
+}
+
+// workload gives a grant to one SPIFFE id, or to all ids below a prefix.
+type workload struct {
+	id    string // ends with "/" if it is a prefix
+	grant authz.Grant
+}
+
+func (w workload) covers(spiffeID string) bool {
+	return w.id == spiffeID || strings.HasSuffix(w.id, "/") && strings.HasPrefix(spiffeID, w.id)
+}
+
+var rights = map[string]authz.Right{"none": authz.None, "read": authz.Read, "write": authz.Write, "own": authz.Own}
+
+// parseGrant reads a grant from a secret that has one other field.
+func parseGrant(fields map[string]string, other string) (g authz.Grant, err error) {
+	if err := only(fields, other, "tenant", "right", "countries", "class"); err != nil {
+		return g, err
+	}
+	right, ok := rights[fields["right"]]
+	if g.Tenant, g.Right = fields["tenant"], right; g.Tenant == "" || !ok {
+		return g, errors.New("it needs a tenant, and a right: none, read, write or own")
+	}
+	if g.Rule.Lock, err = placement.ParseLock(fields["countries"]); err != nil {
+		return g, err
+	}
+	g.Rule.Class, err = placement.ClassOf(fields["class"])
+	return g, err
+}
+
+func parseAccessKey(fields map[string]string) (k accessKey, err error) {
+	if k.secret = fields["secret"]; len(k.secret) < 16 {
+		return k, errors.New("it needs a secret of 16 characters or more")
+	}
+	k.grant, err = parseGrant(fields, "secret")
+	return k, err
+}
+
+func parseWorkload(fields map[string]string) (w workload, err error) {
+	kind, id, _ := strings.Cut(fields["spiffeid"], ":")
+	want := "exact"
+	if strings.HasSuffix(id, "/") {
+		want = "prefix"
+	}
+	if w.id = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
+		return w, errors.New("its spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ with a slash at the end")
+	}
+	w.grant, err = parseGrant(fields, "spiffeid")
+	return w, err
+}
+
+// Caller returns the holder of an access key or a session, and the secret that it signs with. Errors:
+// ErrStale, and those of package authz.
+func (s *Source) Caller(key, token string) (c authz.Caller, secret string, err error) {
+	if err := s.Check(); err != nil {
+		return c, "", err
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if token == "" {
+		k, ok := s.known.keys[key]
+		if !ok {
+			return c, "", authz.ErrNoKey
+		}
+		return authz.Caller{Key: strings.Clone(key), Grant: k.grant}, k.secret, nil
+	}
+	if c.SPIFFEID, secret, err = s.known.sessions.Open(key, token, time.Now()); err == nil {
+		c.Grant = s.known.grantOf(c.SPIFFEID)
+	}
+	return c, secret, err
+}
+
+// grantOf returns the grant with the longest pattern that covers an id. Among equals, the first name
+// decides.
+func (s *settings) grantOf(spiffeID string) authz.Grant {
+	var best workload
+	var bestName string
+	for name, w := range s.workloads {
+		if w.covers(spiffeID) && (len(w.id) > len(best.id) || w.id == best.id && name < bestName) {
+			best, bestName = w, name
+		}
+	}
+	return best.grant
+}
+
+// BeginSession returns temporary credentials for an identity.
+func (s *Source) BeginSession(spiffeID string, end time.Time) (objects.Credentials, error) {
+	if err := s.Check(); err != nil {
+		return objects.Credentials{}, err
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if s.known.sessions == nil {
+		return objects.Credentials{}, secret.Errorf(secret.CodeUnavailable,
+			"the gateway has no key for sessions; an operator can make one: openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.prefix)
+	}
+	return s.known.sessions.Begin(spiffeID, end), nil
+}

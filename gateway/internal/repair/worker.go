@@ -1,0 +1,128 @@
+// Package repair repairs blobs, and deletes what nothing needs any more.
+//
+// Each gateway runs a worker, and all may work at once. The package assumes that their clocks differ
+// by hours at most. It guarantees:
+//
+//   - A repair only adds copies, and stays within its budget.
+//   - A copy is deleted only after the catalogue and its backup have both ceased to name it.
+//   - Objects in a store that were not made for this catalogue are left alone by sweeps.
+package repair
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/internal/wait"
+)
+
+const (
+	day = 24 * time.Hour
+	// repairBatch is the number of blobs that are repaired at once.
+	repairBatch = 8
+	// leastCost is what a small blob counts for in the budget. So the budget also limits requests.
+	leastCost = 256 << 10
+)
+
+// Backup is the backup of the catalogue.
+type Backup interface {
+	// Save returns nil once the backup has all earlier changes, and only for the current catalogue.
+	Save(context.Context) error
+	// Obsolete returns the time before which pieces of the backup are not needed.
+	Obsolete() time.Time
+}
+
+// Worker does the background work of one gateway.
+type Worker struct {
+	Catalogue *catalog.Catalogue
+	Stores    *blob.Stores
+	Backup    Backup
+	Budget    int64 // bytes of blobs that are repaired in a second
+	Samples   int   // random blobs whose copies are verified in a day
+	Log       *slog.Logger
+}
+
+// Run works until ctx ends.
+func (w *Worker) Run(ctx context.Context) {
+	var loops sync.WaitGroup
+	defer loops.Wait()
+	repeat := func(what string, every time.Duration, do func() error) {
+		loops.Go(func() {
+			for wait.Sleep(ctx, every) {
+				if err := do(); err != nil && ctx.Err() == nil {
+					w.Log.Warn(what+" failed; retrying later", "error", err)
+				}
+			}
+		})
+	}
+	budget := rate.NewLimiter(rate.Limit(w.Budget), 2*blob.SegmentSize)
+	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx, budget) })
+	repeat("deleting unused blobs", time.Minute, func() error { return w.Release(ctx, time.Now()) })
+	repeat("sweeping the stores", time.Hour, func() error {
+		if ok, err := w.Catalogue.Lease(ctx, "sweep", rand.Text(), day); !ok {
+			return err
+		}
+		return w.Sweep(ctx, time.Now())
+	})
+	if w.Samples > 0 {
+		repeat("choosing a blob to verify", day/time.Duration(w.Samples), func() error { return w.sample(ctx) })
+	}
+}
+
+// RepairAll repairs blobs until none is due, or until all repairs of a batch have failed.
+func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
+	for {
+		due, err := w.Catalogue.Claim(ctx, repairBatch)
+		if err != nil || len(due) == 0 {
+			return err
+		}
+		results := make(chan error)
+		for _, b := range due {
+			go func() { results <- w.repair(ctx, budget, b) }()
+		}
+		repaired := 0
+		for range due {
+			if err := <-results; err == nil {
+				repaired++
+			} else if ctx.Err() == nil {
+				w.Log.Warn("repairing a blob failed; retrying later", "error", err)
+			}
+		}
+		if repaired == 0 {
+			return nil
+		}
+	}
+}
+
+func (w *Worker) repair(ctx context.Context, budget *rate.Limiter, b catalog.Blob) error {
+	if err := budget.WaitN(ctx, max(b.Size, leastCost)); err != nil {
+		return err
+	}
+	copies, verified, err := w.Stores.Repair(ctx, b)
+	if err == nil {
+		err = w.Catalogue.Move(ctx, b, copies, verified)
+	}
+	if err != nil && !errors.Is(err, catalog.ErrNoBlob) { // then another worker was faster
+		return fmt.Errorf("blob %x of %s, in %v: %w", b.ID, b.Rule, b.Stores(), err)
+	}
+	return nil
+}
+
+// sample asks for the repair of a random blob, which verifies all its copies.
+func (w *Worker) sample(ctx context.Context) error {
+	b, err := w.Catalogue.Sample(ctx)
+	if errors.Is(err, catalog.ErrNoBlob) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	return w.Catalogue.Suspect(ctx, b)
+}

@@ -1,0 +1,192 @@
+// Package admin has the actions of operators, as opposed to those of applications. The table in
+// actions.go defines each action once: its route, the roles that may ask for it, its entry in the
+// audit log, and the service that carries it out.
+//
+// The package assumes that the services return errors with the codes of package secret. It
+// guarantees:
+//
+//   - The door (package store) authorises and records an action before the service starts.
+//   - The outcome is recorded before the answer is sent.
+//   - Values from callers have a bounded length in the audit log.
+package admin
+
+import (
+	"cmp"
+	"context"
+	"io"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/store"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Custody manages the keys of the cluster. After an error nothing has changed, unless its code is
+// secret.CodeUnknown.
+type Custody interface {
+	// Initialise creates the root key of a new cluster. CodeConflict means that there already is
+	// one.
+	Initialise(context.Context, client.InitRequest) error
+	// RecoveryShares returns all shares of the root key. The caller must wipe them.
+	RecoveryShares(context.Context) ([]seal.RecoveryShare, error)
+	// RecoveryFiles returns all shares of the root key, encrypted to the recipients in turn.
+	RecoveryFiles(context.Context, client.RecoverRequest) (client.RecoverAnswer, error)
+	// RecoveryWritten records that recovery files were written. CodeConflict means that they are of
+	// another share set.
+	RecoveryWritten(context.Context, client.RecoveryWrittenRequest) error
+	// Restore accepts one recovery share. CodeInvalid means that the share is wrong; the shares
+	// given before still count.
+	Restore(context.Context, client.RestoreRequest) (client.RestoreAnswer, error)
+	// SetSealed seals or unseals the cluster or one peer. It does nothing if that is already so.
+	SetSealed(ctx context.Context, sealed bool, q client.SealRequest) error
+	Keys(context.Context) (client.KeysAnswer, error)
+	RotateKeys(context.Context, client.RotateRequest) error
+	PruneKeys(context.Context, client.PruneKeysRequest) (client.PruneKeysAnswer, error)
+	// Rekey replaces the root key of the cluster. It does so only once for each id.
+	Rekey(context.Context, client.RekeyRequest) error
+	CancelRekey(context.Context) (client.CancelAnswer, error)
+	// Keepers describes the Keepers. If prove is true, they prove their shares now; CodeSealed
+	// means that this peer cannot verify proofs.
+	Keepers(ctx context.Context, prove bool) (client.KeepersAnswer, error)
+}
+
+// Backup manages the archive. Save and Drill may outlast a request, so each request has an id. If
+// the answer is not Done, the work continues, and the caller asks again with the same id.
+type Backup interface {
+	Save(context.Context, client.ErrandRequest) (client.SnapshotAnswer, error)
+	Drill(context.Context, client.ErrandRequest) (client.DrillAnswer, error)
+	Care(context.Context) (client.SnapshotsAnswer, error)
+	// Export writes the current state as a single-file archive. It calls begin once, when it knows
+	// the size.
+	Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error
+	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
+	// plan out. It calls progress from one goroutine at a time; progress must be quick.
+	Restore(ctx context.Context, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (client.RestorePlan, error)
+	// RestoreSecrets is Restore for the secrets that q.Only selects. It writes each with put.
+	RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest,
+		put func(ctx context.Context, path string, values secret.Values, expect secret.Version) error,
+		progress func(client.RestoreLine)) (client.RestorePlan, error)
+}
+
+// Members changes the membership of the cluster. CodeConflict means that the cluster refuses the
+// change in its current state, and CodeNotFound that there is no such member.
+type Members interface {
+	Add(context.Context, client.AddMemberRequest) error
+	Promote(context.Context, client.MemberRequest) error
+	Demote(context.Context, client.MemberRequest) error
+	Remove(context.Context, client.MemberRequest) error
+	Transfer(context.Context, client.MemberRequest) error
+	Drain(context.Context, client.MemberRequest) error
+	Undrain(context.Context, client.MemberRequest) error
+}
+
+// Auditor searches the audit logs of all peers.
+type Auditor interface {
+	// Search returns one page, with the paths of secrets if names is true. CodeSealed means that this
+	// peer has no keys to look for a path, or to decrypt one.
+	Search(ctx context.Context, q client.AuditSearchRequest, names bool) (client.AuditSearchAnswer, error)
+}
+
+// Config has the door and the services of an Admin.
+type Config struct {
+	Door    *store.Store
+	Custody Custody
+	Backup  Backup
+	Members Members
+	Auditor Auditor
+	Status  func(context.Context) client.Status
+	// LacksLeader, if set, reports whether this peer knows no leader now.
+	LacksLeader func() bool
+}
+
+// Admin carries out the actions of operators. It is safe for concurrent use.
+type Admin struct{ cfg Config }
+
+// New returns an Admin.
+func New(cfg Config) *Admin { return &Admin{cfg} }
+
+// RecoveryShares returns all shares of the root key unencrypted, as SPIKE's own protocol requires.
+// The caller must wipe them.
+func (a *Admin) RecoveryShares(ctx context.Context, r store.Request) ([]seal.RecoveryShare, error) {
+	var shares []seal.RecoveryShare
+	_, err := operate(ctx, a, r, rule[struct{}]{op: "operator.recover", roles: recoverers}, struct{}{}, func(ctx context.Context, _ struct{}) (_ struct{}, err error) {
+		shares, err = a.cfg.Custody.RecoveryShares(ctx)
+		return struct{}{}, err
+	})
+	if err != nil { // even if there are shares, they must not be returned without a record
+		for i := range shares {
+			shares[i].Wipe()
+		}
+		return nil, err
+	}
+	return shares, nil
+}
+
+// search returns one page of an audit search. A sealed peer shows no names.
+func (a *Admin) search(ctx context.Context, r store.Request, q client.AuditSearchRequest) (
+	client.AuditSearchAnswer, error) {
+	names := !a.cfg.Door.Sealed() && a.cfg.Door.CanListAll(ctx, r.Caller)
+	return a.cfg.Auditor.Search(ctx, q, names)
+}
+
+// Restore accepts one recovery share.
+func (a *Admin) Restore(ctx context.Context, r store.Request, q client.RestoreRequest) (client.RestoreAnswer, error) {
+	return operate(ctx, a, r, restoring, q, a.cfg.Custody.Restore)
+}
+
+// Export writes the current state as a single-file archive, encrypted like every archive. It
+// records the intent before it sends the first byte.
+func (a *Admin) Export(ctx context.Context, r store.Request, begin func(size int64) (io.Writer, error)) error {
+	return a.cfg.Door.Operate(r, &store.Act{Op: "snapshot.export", Roles: superusers}, func() error { return a.cfg.Backup.Export(ctx, begin) })
+}
+
+// maxPlanCode bounds the code of a plan; codes are shorter.
+const maxPlanCode = 80
+
+// RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
+// it carries that plan out.
+func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
+	restore, object := a.cfg.Backup.Restore, ""
+	if q.Only != nil {
+		restore, object = a.secretsRestorer(r), cmp.Or(q.Only.Path, q.Only.Prefix)
+	}
+	if q.Confirm == "" {
+		// The plan has names of secrets and policies, so its roles must be ones that may list both.
+		if err := a.cfg.Door.Ask(r, store.Act{Op: "snapshot.plan", Roles: superusers, Object: object}); err != nil {
+			return plan, err
+		}
+		return restore(ctx, q, progress)
+	}
+	act := store.Act{Op: "snapshot.restore", Roles: superusers, Object: object, Detail: "plan " + q.Confirm}
+	if len(q.Confirm) > maxPlanCode {
+		act.Detail = "plan that cannot be"
+	}
+	err = a.cfg.Door.Operate(r, &act, func() error {
+		if len(q.Confirm) > maxPlanCode {
+			return secret.Invalid("confirm", "this is no code of a plan")
+		}
+		plan, err = restore(ctx, q, progress)
+		if err == nil {
+			act.Detail += restoredAt(plan)
+		}
+		return err
+	})
+	return plan, err
+}
+
+type restorer = func(context.Context, client.RestoreArchiveRequest,
+	func(client.RestoreLine)) (client.RestorePlan, error)
+
+// secretsRestorer returns a restore of selected secrets. Each secret is an ordinary write of the caller
+// of r, with its own write id and its own records in the audit log.
+func (a *Admin) secretsRestorer(r store.Request) restorer {
+	r.Write, r.Seen = store.WriteID{}, nil
+	put := func(ctx context.Context, path string, values secret.Values, expect secret.Version) error {
+		_, err := a.cfg.Door.PutSecret(ctx, r, path, values, &expect)
+		return err
+	}
+	return func(ctx context.Context, q client.RestoreArchiveRequest,
+		tell func(client.RestoreLine)) (client.RestorePlan, error) {
+		return a.cfg.Backup.RestoreSecrets(ctx, q, put, tell)
+	}
+}

@@ -1,0 +1,525 @@
+package admin_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/admin"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/store"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+var ctx = context.Background()
+
+// world is an Admin with the real door and fake services, which record their calls.
+type world struct {
+	*admin.Admin
+	log   records
+	mu    sync.Mutex // guards asked
+	asked []string
+
+	shares []seal.RecoveryShare // shares that RecoveryShares returned
+}
+
+func newWorld() *world {
+	w := new(world)
+	door := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, Recorder: &w.log, Logger: slog.New(slog.DiscardHandler)})
+	w.Admin = admin.New(admin.Config{Door: door, Custody: custody{w}, Backup: backup{w}, Members: members{w}, Auditor: auditor{w},
+		Status: func(context.Context) client.Status { w.ask("status"); return client.Status{Leader: "nexus-1"} }})
+	return w
+}
+
+func (w *world) ask(format string, args ...any) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.asked = append(w.asked, fmt.Sprintf(format, args...))
+}
+
+// was returns the calls of the services since the previous call of was.
+func (w *world) was() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	asked := w.asked
+	w.asked = nil
+	return asked
+}
+
+// do calls the action of a route, with a request encoded as a client does it.
+func (w *world) do(role secret.Role, route string, request any) (any, error) {
+	for _, a := range w.Actions() {
+		if a.Route == route {
+			return a.Answer(ctx, as(role), func(q any) error {
+				body, err := json.Marshal(request)
+				if err != nil {
+					return err
+				}
+				return json.Unmarshal(body, q)
+			})
+		}
+	}
+	return nil, errors.New("there is no such action")
+}
+
+// as returns a request of a new identity, so that each denial has a record of its own.
+func as(role secret.Role) store.Request {
+	return store.Request{Caller: secret.Caller{ID: fmt.Sprintf("spiffe://example.org/caller/%d", callers.Add(1)), Role: role}}
+}
+
+var callers atomic.Int64
+
+// records is an audit log in memory.
+type records struct {
+	mu   sync.Mutex // guards the rest
+	list []audit.Record
+	fail func(audit.Record) error
+}
+
+func (l *records) Append(r audit.Record, durable bool) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.fail != nil {
+		if err := l.fail(r); err != nil {
+			return err
+		}
+	}
+	if !durable && r.Phase != audit.PhaseDecision {
+		return errors.New("an intent and an outcome are durable")
+	}
+	l.list = append(l.list, r)
+	return nil
+}
+
+// take returns the records since the previous call, as "op phase decision result (detail)".
+func (l *records) take() (lines []string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, r := range l.list {
+		line := strings.TrimSpace(fmt.Sprintf("%s %s %s %s", r.Op, r.Phase, r.Decision, r.Result))
+		if r.Detail != "" {
+			line += " (" + r.Detail + ")"
+		}
+		lines = append(lines, line)
+	}
+	l.list = nil
+	return lines
+}
+
+type custody struct{ w *world }
+
+func (c custody) Initialise(_ context.Context, q client.InitRequest) error {
+	c.w.ask("initialise %+v", q)
+	return nil
+}
+
+func (c custody) RecoveryShares(context.Context) ([]seal.RecoveryShare, error) {
+	c.w.ask("shares")
+	c.w.shares = []seal.RecoveryShare{{Index: 1, Bytes: [32]byte{7}}}
+	return c.w.shares, nil
+}
+
+func (c custody) RecoveryFiles(_ context.Context, q client.RecoverRequest) (client.RecoverAnswer, error) {
+	c.w.ask("files %d", len(q.Recipients))
+	return client.RecoverAnswer{Files: []client.RecoveryFile{{Share: 1}}}, nil
+}
+
+func (c custody) RecoveryWritten(_ context.Context, q client.RecoveryWrittenRequest) error {
+	c.w.ask("written %s", q.ShareSet)
+	return nil
+}
+
+func (c custody) Restore(_ context.Context, q client.RestoreRequest) (client.RestoreAnswer, error) {
+	c.w.ask("share %d", q.Index)
+	return client.RestoreAnswer{Collected: 1}, nil
+}
+
+func (c custody) SetSealed(_ context.Context, sealed bool, q client.SealRequest) error {
+	c.w.ask("sealed %t %+v", sealed, q)
+	return nil
+}
+
+func (c custody) Keys(context.Context) (client.KeysAnswer, error) {
+	c.w.ask("keys")
+	return client.KeysAnswer{}, nil
+}
+
+func (c custody) RotateKeys(_ context.Context, q client.RotateRequest) error {
+	c.w.ask("rotate %v", q.Purposes)
+	return nil
+}
+
+func (c custody) PruneKeys(context.Context, client.PruneKeysRequest) (client.PruneKeysAnswer, error) {
+	c.w.ask("prune")
+	return client.PruneKeysAnswer{Pruned: 1}, nil
+}
+
+func (c custody) Rekey(_ context.Context, q client.RekeyRequest) error {
+	c.w.ask("rekey %d", q.Shares)
+	return nil
+}
+
+func (c custody) CancelRekey(context.Context) (client.CancelAnswer, error) {
+	c.w.ask("cancel")
+	return client.CancelAnswer{ShareSet: "a set"}, nil
+}
+
+func (c custody) Keepers(_ context.Context, prove bool) (client.KeepersAnswer, error) {
+	c.w.ask("keepers %t", prove)
+	return client.KeepersAnswer{}, nil
+}
+
+type backup struct{ w *world }
+
+func (b backup) Save(context.Context, client.ErrandRequest) (client.SnapshotAnswer, error) {
+	b.w.ask("save")
+	return client.SnapshotAnswer{Done: true}, nil
+}
+
+func (b backup) Drill(context.Context, client.ErrandRequest) (client.DrillAnswer, error) {
+	b.w.ask("drill")
+	return client.DrillAnswer{Done: true}, nil
+}
+
+func (b backup) Care(context.Context) (client.SnapshotsAnswer, error) {
+	b.w.ask("care")
+	return client.SnapshotsAnswer{}, nil
+}
+
+func (b backup) Export(_ context.Context, begin func(int64) (io.Writer, error)) error {
+	b.w.ask("export")
+	w, err := begin(5)
+	if err == nil {
+		_, err = io.WriteString(w, "a tar")
+	}
+	return err
+}
+
+func (b backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest,
+	_ func(context.Context, string, secret.Values, secret.Version) error,
+	progress func(client.RestoreLine)) (client.RestorePlan, error) {
+	return b.Restore(ctx, q, progress)
+}
+
+func (b backup) Restore(_ context.Context, q client.RestoreArchiveRequest, _ func(client.RestoreLine)) (client.RestorePlan, error) {
+	b.w.ask("restore %q", q.Confirm)
+	return client.RestorePlan{RestoredAt: 9}, nil
+}
+
+type members struct{ w *world }
+
+func (m members) Add(_ context.Context, q client.AddMemberRequest) error {
+	m.w.ask("add %s at %s", q.ID, q.Address)
+	return nil
+}
+
+func (m members) change(what string, q client.MemberRequest) error {
+	m.w.ask("%s %s", what, q.ID)
+	return nil
+}
+
+func (m members) Promote(_ context.Context, q client.MemberRequest) error {
+	return m.change("promote", q)
+}
+func (m members) Demote(_ context.Context, q client.MemberRequest) error {
+	return m.change("demote", q)
+}
+func (m members) Remove(_ context.Context, q client.MemberRequest) error {
+	return m.change("remove", q)
+}
+func (m members) Transfer(_ context.Context, q client.MemberRequest) error {
+	return m.change("transfer", q)
+}
+func (m members) Drain(_ context.Context, q client.MemberRequest) error { return m.change("drain", q) }
+func (m members) Undrain(_ context.Context, q client.MemberRequest) error {
+	return m.change("undrain", q)
+}
+
+type auditor struct{ w *world }
+
+func (a auditor) Search(_ context.Context, q client.AuditSearchRequest, _ bool) (client.AuditSearchAnswer, error) {
+	a.w.ask("search %s", q.Path)
+	return client.AuditSearchAnswer{}, nil
+}
+
+var (
+	id     = strings.Repeat("ab", 16)
+	past   = time.Now().Add(-time.Hour).UTC().Truncate(time.Second)
+	rekey  = client.RekeyRequest{ID: id, Shares: 3, Threshold: 2, Keepers: []string{"k1", "k2", "k3"}, Force: true, AllowSingleShare: true}
+	member = client.MemberRequest{ID: "n1"}
+)
+
+// cases lists every action: the roles that may ask for it, the call of the service, and the detail
+// in the record of the intent. Questions have only one record, and no intent.
+var cases = []struct {
+	route   string
+	request any
+	roles   []secret.Role
+	hears   string
+	op      string
+	about   string
+}{
+	{client.RouteStatus, nil, []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}, "status", "cluster.status", "?"},
+	{client.RouteKeys, nil, readers, "keys", "key.status", "?"},
+	{client.RouteKeepers, nil, readers, "keepers false", "keeper.list", "?"},
+	{client.RouteKeepersVerify, struct{}{}, readers, "keepers true", "keeper.verify", "?"},
+	{client.RouteAuditSearch, client.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past}, []secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
+		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339)},
+	{client.RouteSnapshots, nil, readers, "care", "snapshot.schedule", "?"},
+	{client.RouteInit, client.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
+		"initialise {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
+	{client.RouteRecover, client.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
+		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one holder allowed"},
+	{client.RouteRecoverWritten, client.RecoveryWrittenRequest{ShareSet: id}, []secret.Role{secret.RoleRecover}, "written " + id, "operator.recover.written", "share set " + id},
+	{client.RouteRestore, client.RestoreRequest{Index: 2, Share: make([]byte, 32)}, []secret.Role{secret.RoleRestore}, "share 2", "operator.restore", ""},
+	{client.RouteSeal, client.SealRequest{Peer: "n1", Force: true}, superuser, "sealed true {Peer:n1 Force:true}", "operator.seal", "peer n1, forced"},
+	{client.RouteUnseal, client.SealRequest{}, superuser, "sealed false {Peer: Force:false}", "operator.unseal", ""},
+	{client.RouteKeyRotate, client.RotateRequest{Purposes: []string{"data", "archive"}}, superuser, "rotate [data archive]", "key.rotate", "data archive"},
+	{client.RouteKeyPrune, client.PruneKeysRequest{Before: past}, superuser, "prune", "key.prune", "archived before " + past.Format(time.RFC3339)},
+	{client.RouteKeyRekey, rekey, superuser, "rekey 3", "key.rekey", "shares 3, threshold 2, force, a single share allowed, Keepers k1 k2 k3"},
+	{client.RouteKeyRekeyCancel, struct{}{}, superuser, "cancel", "key.rekey.cancel", ""},
+	{client.RouteSnapshotSave, client.ErrandRequest{ID: id}, superuser, "save", "snapshot.save", "snapshot " + id},
+	{client.RouteSnapshotDrill, client.ErrandRequest{ID: id}, superuser, "drill", "snapshot.drill", "drill " + id},
+	{client.RouteMemberAdd, client.AddMemberRequest{ID: "n4", Address: "host:1"}, superuser, "add n4 at host:1", "cluster.members.add", "member n4"},
+	{client.RouteMemberPromote, member, superuser, "promote n1", "cluster.members.promote", "member n1"},
+	{client.RouteMemberDemote, member, superuser, "demote n1", "cluster.members.demote", "member n1"},
+	{client.RouteMemberRemove, client.MemberRequest{ID: "n1", Force: true}, superuser, "remove n1", "cluster.members.remove", "member n1, forced"},
+	{client.RouteMemberTransfer, client.MemberRequest{}, superuser, "transfer ", "cluster.members.transfer", ""},
+	{client.RouteMemberDrain, member, superuser, "drain n1", "cluster.members.drain", "member n1"},
+	{client.RouteMemberUndrain, member, superuser, "undrain n1", "cluster.members.undrain", "member n1"},
+}
+
+var (
+	superuser = []secret.Role{secret.RoleSuperuser}
+	readers   = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}
+	roles     = []secret.Role{secret.RoleNone, secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleAuditor, secret.RoleLite, secret.RoleBootstrap, secret.RoleNexus, secret.RoleKeeper}
+)
+
+// Only the listed roles may ask for an action. It is recorded before its service is called, and
+// afterwards.
+func TestActions(t *testing.T) {
+	t.Parallel()
+	w := newWorld()
+	if n := len(w.Actions()); n != len(cases) {
+		t.Errorf("there are %d actions, and %d cases", n, len(cases))
+	}
+	for _, c := range cases {
+		for _, role := range roles {
+			_, err := w.do(role, c.route, c.request)
+			if slices.Contains(c.roles, role) {
+				want := []string{c.op + " intent allow", c.op + " outcome allow ok"}
+				detail, question := strings.CutPrefix(c.about, "?")
+				switch {
+				case question:
+					want = []string{c.op + " decision allow"}
+					if detail != "" {
+						want[0] += " (" + detail[1:] + ")"
+					}
+				case c.about == "":
+				default:
+					want[0], want[1] = want[0]+" ("+c.about+")", want[1]+" ("+c.about+")"
+				}
+				if got := w.log.take(); err != nil || !slices.Equal(got, want) {
+					t.Errorf("%s as %q: %v, %q, want %q", c.route, role, err, got, want)
+				}
+				if asked := w.was(); !slices.Equal(asked, []string{c.hears}) {
+					t.Errorf("%s: the service heard %q", c.route, asked)
+				}
+				continue
+			}
+			if got := w.log.take(); secret.CodeOf(err) != secret.CodeDenied || !slices.Equal(got, []string{c.op + " decision deny"}) || len(w.was()) > 0 {
+				t.Errorf("%s as %q: %v, %q", c.route, role, err, got)
+			}
+		}
+	}
+}
+
+// Nothing is done without a record of the intent. If the record of the outcome fails, the error
+// does not say that the action was refused.
+func TestNothingWithoutRecords(t *testing.T) {
+	t.Parallel()
+	for _, c := range cases {
+		w := newWorld()
+		w.log.fail = func(audit.Record) error { return errors.New("no space left on device") }
+		if answer, err := w.do(c.roles[0], c.route, c.request); secret.CodeOf(err) != secret.CodeUnavailable || answer != nil && !reflect.ValueOf(answer).IsZero() {
+			t.Errorf("%s: %v, %v", c.route, answer, err)
+		}
+		if asked := w.was(); len(asked) > 0 {
+			t.Errorf("%s was done without a record: %q", c.route, asked)
+		}
+		w.log.fail = func(r audit.Record) error {
+			if r.Phase == audit.PhaseOutcome {
+				return errors.New("no space left on device")
+			}
+			return nil
+		}
+		if answer, err := w.do(c.roles[0], c.route, c.request); !strings.HasPrefix(c.about, "?") && (secret.CodeOf(err) != secret.CodeUnknown || !reflect.ValueOf(answer).IsZero()) {
+			t.Errorf("%s, without a record of its outcome: %v, %v", c.route, answer, err)
+		}
+	}
+}
+
+// If the outcome cannot be recorded, the shares are wiped and not returned.
+func TestSharesWithoutARecord(t *testing.T) {
+	t.Parallel()
+	w := newWorld()
+	w.log.fail = func(r audit.Record) error {
+		if r.Phase == audit.PhaseOutcome {
+			return errors.New("no space left on device")
+		}
+		return nil
+	}
+	shares, err := w.RecoveryShares(ctx, as(secret.RoleRecover))
+	if secret.CodeOf(err) != secret.CodeUnknown || len(shares) > 0 || len(w.shares) != 1 || w.shares[0].Bytes != [32]byte{} {
+		t.Error(shares, err)
+	}
+}
+
+// Invalid requests reach no service, and their records stay short.
+func TestInvalidRequests(t *testing.T) {
+	t.Parallel()
+	long, many := strings.Repeat("x", 5000), make([]string, 1000)
+	for _, c := range []struct {
+		route   string
+		request any
+	}{
+		{client.RouteRecover, client.RecoverRequest{}},
+		{client.RouteRecover, client.RecoverRequest{Recipients: many}},
+		{client.RouteRecoverWritten, client.RecoveryWrittenRequest{ShareSet: long}},
+		{client.RouteRestore, client.RestoreRequest{Share: make([]byte, 31)}},
+		{client.RouteRestore, client.RestoreRequest{Share: make([]byte, 32), Set: []byte(long)}},
+		{client.RouteSeal, client.SealRequest{Peer: long}},
+		{client.RouteKeyRotate, client.RotateRequest{Purposes: []string{long}}},
+		{client.RouteKeyRotate, client.RotateRequest{Purposes: many}},
+		{client.RouteKeyPrune, client.PruneKeysRequest{Before: time.Now().Add(time.Hour)}},
+		{client.RouteKeyRekey, client.RekeyRequest{ID: long}},
+		{client.RouteKeyRekey, client.RekeyRequest{ID: id, Keepers: many}},
+		{client.RouteKeyRekey, client.RekeyRequest{ID: id, Keepers: []string{long}}},
+		{client.RouteSnapshotSave, client.ErrandRequest{ID: strings.Repeat("0", 32)}},
+		{client.RouteSnapshotDrill, client.ErrandRequest{ID: long}},
+		{client.RouteAuditSearch, client.AuditSearchRequest{}},
+		{client.RouteAuditSearch, client.AuditSearchRequest{Identity: long}},
+		{client.RouteMemberAdd, client.AddMemberRequest{ID: "n4"}},
+		{client.RouteMemberAdd, client.AddMemberRequest{Address: "host:1"}},
+		{client.RouteMemberPromote, client.MemberRequest{}},
+		{client.RouteMemberRemove, client.MemberRequest{ID: long}},
+		{client.RouteMemberTransfer, client.MemberRequest{ID: long}},
+	} {
+		w := newWorld()
+		role := secret.RoleSuperuser
+		if strings.HasPrefix(c.route, client.RouteRecover) {
+			role = secret.RoleRecover
+		}
+		if c.route == client.RouteRestore {
+			role = secret.RoleRestore
+		}
+		if _, err := w.do(role, c.route, c.request); secret.CodeOf(err) != secret.CodeInvalid {
+			t.Errorf("%s: %v", c.route, err)
+		}
+		if asked := w.was(); len(asked) > 0 {
+			t.Errorf("%s reached its service: %q", c.route, asked)
+		}
+		for _, line := range w.log.take() {
+			if len(line) > 250 {
+				t.Errorf("%s: a record of the caller's length: %.100q…", c.route, line)
+			}
+		}
+	}
+}
+
+// Three actions are not in the table: unencrypted shares, an archive, and a restore. The same rules
+// hold for them.
+func TestOutsideTheTable(t *testing.T) {
+	t.Parallel()
+	w := newWorld()
+	var out bytes.Buffer
+	begin := func(int64) (io.Writer, error) { return &out, nil }
+	for name, c := range map[string]struct {
+		role secret.Role
+		do   func(store.Request) error
+		want []string
+	}{
+		"shares": {secret.RoleRecover, func(r store.Request) error { _, err := w.RecoveryShares(ctx, r); return err }, []string{"operator.recover intent allow", "operator.recover outcome allow ok"}},
+		"share": {secret.RoleRestore, func(r store.Request) error {
+			_, err := w.Restore(ctx, r, client.RestoreRequest{Share: make([]byte, 32)})
+			return err
+		}, []string{"operator.restore intent allow", "operator.restore outcome allow ok"}},
+		"export": {secret.RoleSuperuser, func(r store.Request) error { return w.Export(ctx, r, begin) }, []string{"snapshot.export intent allow", "snapshot.export outcome allow ok"}},
+		"plan": {secret.RoleSuperuser, func(r store.Request) error {
+			_, err := w.RestoreArchive(ctx, r, client.RestoreArchiveRequest{}, nil)
+			return err
+		}, []string{"snapshot.plan decision allow"}},
+		"restore": {secret.RoleSuperuser, func(r store.Request) error {
+			_, err := w.RestoreArchive(ctx, r, client.RestoreArchiveRequest{Confirm: "1-2-ab"}, nil)
+			return err
+		}, []string{"snapshot.restore intent allow (plan 1-2-ab)", "snapshot.restore outcome allow ok (plan 1-2-ab, restored at 9)"}},
+	} {
+		for _, role := range roles {
+			err := c.do(as(role))
+			got, asked := w.log.take(), w.was()
+			if role == c.role {
+				if err != nil || !slices.Equal(got, c.want) || len(asked) != 1 {
+					t.Errorf("%s: %v, %q, %q", name, err, got, asked)
+				}
+			} else if secret.CodeOf(err) != secret.CodeDenied || len(asked) > 0 {
+				t.Errorf("%s as %q: %v, %q", name, role, err, asked)
+			}
+		}
+	}
+	if out.String() != "a tar" {
+		t.Errorf("the archive went out as %q", out.String())
+	}
+	w.log.fail = func(audit.Record) error { return errors.New("no space left on device") }
+	if err := w.Export(ctx, as(secret.RoleSuperuser), begin); err == nil || out.Len() != 5 {
+		t.Error("an archive was given out without a record:", err)
+	}
+	w.log.fail = nil
+	if _, err := w.RestoreArchive(ctx, as(secret.RoleSuperuser), client.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.was()) > 0 {
+		t.Error(err)
+	}
+}
+
+// watchful is a Custody that fails as the real one does when its context has ended.
+type watchful struct{ admin.Custody }
+
+func (watchful) RotateKeys(ctx context.Context, _ client.RotateRequest) error {
+	if ctx.Err() != nil {
+		return secret.Errorf(secret.CodeUnknown, "no result in time")
+	}
+	return nil
+}
+
+// A caller cannot keep the outcome of its action out of the log by a short timeout, or by leaving.
+func TestActionsOutlastTheirCallers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld()
+		door := store.New(store.Config{Recorder: &w.log})
+		actions := admin.New(admin.Config{Door: door, Custody: watchful{custody{w}}, Backup: backup{w},
+			Members: members{w}}).Actions()
+		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == client.RouteKeyRotate })
+		expired, cancel := context.WithTimeout(ctx, 0)
+		defer cancel()
+		_, err := actions[at].Answer(expired, as(secret.RoleSuperuser), func(any) error { return nil })
+		got := w.log.take()
+		if err != nil || len(got) != 2 || !strings.HasPrefix(got[1], "key.rotate outcome allow ok") {
+			t.Error(got, err)
+		}
+	})
+}

@@ -1,0 +1,196 @@
+// Package outcomes gives each intent in the audit log its outcome, if the request itself could not.
+//
+// A request ends without an outcome if its caller's timeout expires, or if the peer loses the leader.
+// A crash may take outcomes too, because only intents are fsynced at once. The replicated state knows
+// the results of recent changes by their write ids. A Tracker resolves each such change in three steps:
+//
+//  1. It looks for the result in a fresh view, once a second.
+//  2. Without a result after a minute with a quorum, it records a refusal under the write id. An
+//     attempt that is still in flight cannot take effect after that.
+//  3. It records the result that the state has.
+//
+// The package assumes that no other process writes the log. It guarantees that each outcome that it
+// records is final. The decision is "unknown" if the state has dropped the result, or if the change has
+// no write id.
+package outcomes
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Text returns a write id as audit records have it.
+func Text(id *fsmpb.WriteID) string {
+	raw, err := proto.Marshal(id)
+	if err != nil { // impossible: it has only bytes and numbers
+		panic(err)
+	}
+	return base64.RawURLEncoding.EncodeToString(raw)
+}
+
+func parse(text string) (*fsmpb.WriteID, error) {
+	raw, err := base64.RawURLEncoding.DecodeString(text)
+	if err != nil {
+		return nil, err
+	}
+	id := &fsmpb.WriteID{}
+	if err := proto.Unmarshal(raw, id); err != nil {
+		return nil, err
+	}
+	if len(id.Id) != 16 {
+		return nil, fmt.Errorf("a write id has 16 bytes, not %d", len(id.Id))
+	}
+	return id, nil
+}
+
+const (
+	checkEvery   = time.Second
+	checkTimeout = 5 * time.Second
+	// graceChecks is the number of checks without a result before the write id is refused. Until then
+	// the client can complete the change by a retry.
+	graceChecks = 60
+)
+
+// Log is the audit log.
+type Log interface {
+	Append(r audit.Record, durable bool) error
+}
+
+// Tracker records the outcomes of unfinished changes. It is safe for concurrent use.
+type Tracker struct {
+	log     Log
+	replica *replica.Replica
+	logger  *slog.Logger
+
+	mu      sync.Mutex // guards changes
+	changes []*change
+}
+
+// change is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
+type change struct {
+	audit.Unfinished
+	id      *fsmpb.WriteID // nil if the intent has none
+	checked uint64         // index up to which the change has no result
+	checks  int            // number of views without a result
+}
+
+// New returns a Tracker that writes to log.
+func New(log Log, peer *replica.Replica, logger *slog.Logger) *Tracker {
+	return &Tracker{log: log, replica: peer, logger: logger}
+}
+
+// Track adds a change. Run records its missing outcomes.
+func (t *Tracker) Track(u audit.Unfinished) {
+	id, _ := parse(u.Intents[0].Write)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.changes = append(t.changes, &change{Unfinished: u, id: id, checked: id.GetIndex()})
+}
+
+// Run records outcomes until life ends. It begins with the changes that earlier processes left
+// unfinished in the first count records of the log in dir.
+func (t *Tracker) Run(life context.Context, dir string, count uint64) {
+	found, err := audit.FindUnfinished(dir, count)
+	if err != nil {
+		t.logger.Error("outcomes of changes before this start may be missing in the audit log", "error", err)
+	}
+	for _, u := range found {
+		t.Track(u)
+	}
+	for more := true; more; more = wait.Sleep(life, checkEvery) {
+		t.check(life)
+	}
+}
+
+// check records the outcomes that a fresh view has.
+func (t *Tracker) check(ctx context.Context) {
+	t.mu.Lock()
+	changes := t.changes
+	t.changes = nil
+	t.mu.Unlock()
+	if len(changes) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	view, err := t.replica.Fresh(ctx)
+	var left []*change
+	for _, c := range changes {
+		if err != nil || !t.resolve(ctx, view, c) {
+			left = append(left, c)
+		}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.changes = append(left, t.changes...)
+}
+
+// resolve takes the next step for c. It reports whether all outcomes of c are on record.
+func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *change) bool {
+	result := c.result(view)
+	if result == nil {
+		c.checked = max(c.checked, view.Index())
+		if c.checks++; c.checks >= graceChecks && !view.Seal().Sealed && ctx.Err() == nil {
+			// The next check sees the result. After an error, it tries again.
+			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
+			_, _ = t.replica.Command(ctx, &fsmpb.Command{WriteId: c.id,
+				Op: &fsmpb.Command_RefuseWrite{RefuseWrite: refusal}})
+		}
+		return false
+	}
+	for ; c.Outcomes < len(c.Intents); c.Outcomes++ {
+		r, intent := outcome(result, c.Outcomes), c.Intents[c.Outcomes]
+		r.Request, r.Caller, r.Op, r.Path, r.Name = intent.Request, intent.Caller, intent.Op, intent.Path, intent.Name
+		if err := t.log.Append(r, false); err != nil && !errors.Is(err, audit.ErrDelayed) {
+			return false
+		}
+	}
+	return true
+}
+
+// result returns the final result of c, or nil if c may still take effect.
+func (c *change) result(view *fsm.View) *fsmpb.Result {
+	if c.id == nil {
+		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
+	}
+	result := view.Replay([16]byte(c.id.Id), c.id.Request, c.checked)
+	if result == nil && c.id.Index < view.WindowFloor() { // never applied, and too old to be applied now
+		return &fsmpb.Result{Code: fsmpb.Code_REFUSED, Index: view.Index(),
+			Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
+	}
+	return result
+}
+
+// outcome returns what result says about one object of a change.
+func outcome(result *fsmpb.Result, object int) audit.Record {
+	r := audit.Record{Phase: audit.PhaseOutcome, Index: result.Index, Detail: "found later"}
+	switch result.Code {
+	case fsmpb.Code_OK:
+		r.Decision, r.Result = audit.Allow, "ok"
+		if object < len(result.Operations) { // a policy has no versions
+			r.Version = result.Operations[object].Version
+		}
+	case fsmpb.Code_REFUSED:
+		r.Decision, r.Result = audit.Refuse, result.Refusal.GetCode()
+	case fsmpb.Code_WRITE_ID_REUSED:
+		r.Decision, r.Result = audit.Refuse, string(secret.CodeInvalid)
+	default:
+		r.Decision, r.Result = audit.Unknown, string(secret.CodeUnknown)
+		r.Detail = "the cluster keeps no result of this change"
+	}
+	return r
+}

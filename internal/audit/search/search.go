@@ -1,0 +1,304 @@
+// Package search answers questions about the audit logs of all peers, such as "which identities read
+// this secret?".
+//
+// Each peer searches its own directory. The peer with the client's request searches the archive for
+// what the directories lack, and for peers that do not answer.
+//
+// The package assumes that every peer runs a Search. It guarantees:
+//
+//   - A page has a bounded size, and so has the work for it. The pages together have the records in
+//     the order of time, as far as the clocks agree.
+//   - The answer names each period that neither a directory nor the archive has.
+//   - Peers without keys are searched, too. Only the peer that gets the client's request needs the keys.
+//
+// It does not compare the logs with their anchors. Package audit does that.
+package search
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"math"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/internal/timeslice"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+const (
+	callFind    = "audit.find"
+	peerTimeout = 4 * time.Second // for the answer of one peer
+	// maxSources bounds the sources that one request reads. Further ones wait for a later page.
+	maxSources = 32
+)
+
+// Keys reads the names in audit records. Both methods fail while this peer is sealed.
+type Keys interface {
+	// HashPaths returns all hashes that stand for a path.
+	HashPaths(path string) ([]string, error)
+	// DecryptName returns the path of an audit.Record.Name.
+	DecryptName(name string) (string, error)
+}
+
+// Archive has the copies of closed audit files.
+type Archive interface {
+	// AuditParts returns the copies of all peers and incarnations, sorted by name. Their Read ends with
+	// ctx. Without an archive there are none.
+	AuditParts(ctx context.Context) ([]audit.Part, error)
+}
+
+// Config has the collaborators of a Search.
+type Config struct {
+	Dir         string // audit log of this peer
+	Link        rpc.Link
+	Members     func() []string // ids of all members, this peer included
+	Replica     *replica.Replica
+	Keys        Keys
+	Archive     Archive
+	Incarnation func() uint64
+	// IsReconciled reports whether this peer has compared its log with the anchor since it started.
+	IsReconciled func() bool
+	// Turns are the turns of searches in the log of this peer. Only searches use them: other requests
+	// would wait for the disk, too.
+	Turns *timeslice.Turns
+}
+
+// Search searches the logs of all peers. It is safe for concurrent use.
+type Search struct{ cfg Config }
+
+// New returns a Search.
+func New(cfg Config) *Search { return &Search{cfg} }
+
+// source is a directory, or a part of the archive, with the place at which its search continues. The
+// cursor of a search is the list of its unfinished sources.
+type source struct {
+	Peer    string
+	After   uint64 `json:",omitempty"` // last searched record
+	Checked uint64 `json:",omitempty"` // see audit.FindHoles
+
+	// The next fields are set for a part of the archive.
+	Incarnation uint64      `json:",omitempty"`
+	Hole        *audit.Hole `json:",omitempty"` // records to look for
+	Reason      string      `json:",omitempty"` // of the gap, if the archive lacks them
+	Object      string      `json:",omitempty"` // name of the object that After belongs to
+}
+
+// result is one page of one source.
+type result struct {
+	audit.Page
+	next    source   // where the source continues if all records are used
+	objects []string // for each record of the archive, the name of its object
+	gaps    []client.AuditGap
+	found   []source // parts of the archive that must be searched, too
+}
+
+// request is what one peer asks another.
+type request struct {
+	audit.Query
+	Peer    string // id of the peer that is asked
+	Checked uint64
+}
+
+type response struct {
+	audit.Page
+	Holes       []audit.Hole
+	Checked     uint64
+	Unconfirmed bool // the log was not compared with its anchor yet
+}
+
+// Serve makes this peer answer the requests of others.
+func (s *Search) Serve() {
+	rpc.Serve(s.cfg.Link, callFind, func(ctx context.Context, q request) (r response, err error) {
+		if q.Prefix != "" {
+			// After a rotation this peer may use a key that the other one does not have yet. A sealed
+			// peer returns all encrypted names, and the other one selects among them.
+			hashes, _ := s.cfg.Keys.HashPaths(q.Prefix)
+			q.Paths = slices.Compact(slices.Sorted(slices.Values(append(q.Paths, hashes...))))
+			q.Decrypt = s.cfg.Keys.DecryptName
+		}
+		r.Unconfirmed = !s.cfg.IsReconciled()
+		anchor, _ := s.cfg.Replica.View().Anchor(q.Peer)
+		late := s.cfg.Turns.Take(ctx, "", func() {
+			r.Holes, r.Checked, err = audit.FindHoles(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
+			if err == nil && len(r.Holes) == 0 {
+				r.Page, err = audit.Find(ctx, s.cfg.Dir, q.Query)
+			}
+		})
+		return r, cmp.Or(late, err)
+	})
+}
+
+// Search returns the next page of the result of q. If names is true, the records have the paths of their
+// secrets. Errors: CodeSealed if that or q.Path needs keys, CodeInvalid for a wrong q.Next.
+func (s *Search) Search(ctx context.Context, q client.AuditSearchRequest, names bool) (
+	client.AuditSearchAnswer, error) {
+	answer := client.AuditSearchAnswer{Records: []client.AuditRecord{}, NamesHidden: !names}
+	query := audit.Query{Caller: q.Identity, Since: q.Since, Until: q.Until, Prefix: q.Path,
+		Decrypt: s.cfg.Keys.DecryptName}
+	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (names || q.Path != "") {
+		return answer, err
+	} else if q.Path != "" {
+		query.Paths = hashes
+	}
+	var sources []source
+	if q.Next == "" {
+		sources = s.begin(query)
+	} else if json.Unmarshal([]byte(q.Next), &sources) != nil {
+		return answer, secret.Invalid("next", "it is not from the previous answer")
+	}
+	active := min(len(sources), maxSources)
+	results := make([]result, active)
+	var wait sync.WaitGroup
+	for i, from := range sources[:active] {
+		wait.Go(func() {
+			if from.Hole != nil {
+				results[i] = s.searchArchive(ctx, query, from)
+			} else {
+				results[i] = s.searchPeer(ctx, query, from)
+			}
+		})
+	}
+	wait.Wait()
+	if q.Next == "" && s.cfg.Incarnation() > 1 {
+		results = append(results, s.earlierIncarnations(ctx, query, results))
+	}
+	records, next := merge(results)
+	for _, r := range results {
+		answer.Gaps = append(answer.Gaps, r.gaps...)
+	}
+	for _, r := range records {
+		show(&answer, query, r)
+	}
+	if next = append(next, sources[active:]...); len(next) > 0 {
+		text, err := json.Marshal(next)
+		answer.Next = string(text)
+		return answer, err
+	}
+	return answer, nil
+}
+
+// begin returns the first sources of a search: the members, and the archived logs of former members.
+func (s *Search) begin(q audit.Query) (sources []source) {
+	members := s.cfg.Members()
+	for _, id := range slices.Sorted(slices.Values(members)) {
+		sources = append(sources, source{Peer: id})
+	}
+	for id, anchor := range s.cfg.Replica.View().Anchors() {
+		// A peer goes on answering for a moment after its last anchor.
+		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
+		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
+			hole := audit.Hole{First: 1, Last: anchor.Count, Until: until, Break: true}
+			sources = append(sources, s.archived(id, hole, client.GapRemoved))
+		}
+	}
+	return sources
+}
+
+// archived returns the source that looks for a hole in the archive.
+func (s *Search) archived(peer string, hole audit.Hole, reason string) source {
+	return source{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &hole, Reason: reason}
+}
+
+// searchPeer asks a peer for the next page of its directory.
+func (s *Search) searchPeer(ctx context.Context, q audit.Query, from source) result {
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	defer cancel()
+	q.After = from.After
+	page, err := response{}, error(rpc.ErrNoAnswer)
+	if slices.Contains(s.cfg.Members(), from.Peer) {
+		ask := request{q, from.Peer, from.Checked}
+		page, err = rpc.Ask[request, response](ctx, s.cfg.Link, from.Peer, callFind, ask)
+	}
+	if err != nil {
+		rest := audit.Hole{First: from.After + 1, Last: math.MaxUint64, Break: true}
+		return result{Page: audit.Page{End: true}, found: []source{s.archived(from.Peer, rest, client.GapSilent)}}
+	}
+	r := result{Page: page.Page,
+		next: source{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked}}
+	for _, hole := range page.Holes {
+		reason := client.GapMoved
+		if hole.Break {
+			reason = client.GapLost
+		}
+		r.found = append(r.found, s.archived(from.Peer, hole, reason))
+	}
+	if page.Unconfirmed && from.Checked == 0 {
+		r.gaps = append(r.gaps, client.AuditGap{Peer: from.Peer, Reason: client.GapUnconfirmed})
+	}
+	if page.Damaged {
+		r.gaps = append(r.gaps, client.AuditGap{Peer: from.Peer, Reason: client.GapDamaged,
+			First: from.After + 1, Last: page.Through, Until: page.At})
+	}
+	return r
+}
+
+// merge returns the records in the order of time, and the sources of the next page. One source may have
+// come further than another. So merge keeps only the records up to the earliest time that an unfinished
+// source has reached. The next page begins with the others.
+func merge(results []result) (records []audit.Record, next []source) {
+	var reached []time.Time
+	for _, r := range results {
+		if len(r.found) > 0 { // a new source has reached no time yet
+			reached = append(reached, time.Time{})
+		} else if !r.End {
+			reached = append(reached, r.At)
+		}
+	}
+	var complete time.Time
+	if len(reached) > 0 {
+		complete = slices.MinFunc(reached, time.Time.Compare)
+	}
+	isLater := func(r audit.Record) bool { return len(reached) > 0 && r.Time.After(complete) }
+	for _, r := range results {
+		// The source that is complete until then keeps all of its records, even if its clock went back,
+		// so that every page comes further.
+		if at := slices.IndexFunc(r.Records, isLater); at >= 0 && (r.End || !r.At.Equal(complete)) {
+			if r.next.After, r.End = r.Records[at].Seq-1, false; r.objects != nil {
+				r.next.Object = r.objects[at]
+			}
+			r.Records = r.Records[:at]
+		}
+		if !r.End {
+			next = append(next, r.next)
+		}
+		records, next = append(records, r.Records...), append(next, r.found...)
+	}
+	slices.SortStableFunc(records, func(a, b audit.Record) int {
+		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Peer, b.Peer), cmp.Compare(a.Seq, b.Seq))
+	})
+	return slices.Compact(records), next // the archive may have what a directory has
+}
+
+// hashed matches a path that is written as a hash.
+var hashed = regexp.MustCompile(`^[0-9a-f]{16}\.[0-9a-f]{32}$`)
+
+// show adds a record to the answer, unless its name does not match after all.
+func show(answer *client.AuditSearchAnswer, q audit.Query, r audit.Record) {
+	name := ""
+	switch {
+	case r.Name != "" && (q.Prefix != "" || !answer.NamesHidden):
+		path, err := q.Decrypt(r.Name)
+		if err != nil {
+			answer.Gaps = append(answer.Gaps, client.AuditGap{Peer: r.Peer, Reason: client.GapName,
+				First: r.Seq, Last: r.Seq, From: r.Time, Until: r.Time})
+		} else if q.Prefix != "" && !q.Covers(path) && !r.IsSeries() {
+			return
+		}
+		if !answer.NamesHidden {
+			name = path
+		}
+	case strings.HasPrefix(r.Op, "secret.") && !hashed.MatchString(r.Path): // written in the clear
+		name = r.Path
+	}
+	answer.Records = append(answer.Records, client.AuditRecord{Seq: r.Seq, Time: r.Time, Peer: r.Peer,
+		Request: r.Request, Caller: r.Caller, Op: r.Op, Phase: r.Phase, Path: r.Path, Name: name, Decision: r.Decision,
+		By: r.By, Result: r.Result, Version: r.Version, Index: r.Index, Detail: r.Detail, Count: r.Count})
+}

@@ -1,0 +1,116 @@
+package search_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/audit/search"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/timeslice"
+)
+
+// links connects peers within the test. Peers in down do not answer.
+type links struct {
+	mu       sync.Mutex // guards the fields below
+	handlers map[string]func(context.Context, []byte) ([]byte, error)
+	down     map[string]bool
+}
+
+// link is the connection of one peer to the others.
+type link struct {
+	*links
+	id string
+}
+
+func (l link) Handle(kind string, h func(context.Context, []byte) ([]byte, error)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.handlers[l.id+" "+kind] = h
+}
+
+func (l link) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
+	l.mu.Lock()
+	h, down := l.handlers[to+" "+kind], l.down[to]
+	l.mu.Unlock()
+	if down {
+		return nil, errors.New("no route to host")
+	}
+	return h(ctx, payload)
+}
+
+// A search has each record of each peer once, in the order of time, however unlike the logs are. It
+// says which peers did not answer.
+func TestSearch(t *testing.T) {
+	t.Parallel()
+	net := &links{handlers: map[string]func(context.Context, []byte) ([]byte, error){}, down: map[string]bool{}}
+	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+	members := []string{"a", "b", "c"}
+	var asked *search.Search
+	var searches timeslice.Turns
+	want := 0
+	for i, id := range members {
+		dir, tick := t.TempDir(), start
+		log, err := audit.Open(audit.Config{Dir: dir, Peer: id, Now: func() time.Time { tick = tick.Add(time.Duration(1+i*i*20) * time.Second); return tick }})
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { log.Close() })
+		for n := range []int{3000, 700, 40}[i] {
+			path := "old" // each peer has its own newest key
+			if n%2 == 0 {
+				path = "new of " + id
+			}
+			if err := log.Append(audit.Record{Op: "secret.get", Path: path, Request: fmt.Sprint(id, n)}, false); err != nil {
+				t.Fatal(err)
+			}
+			want++
+		}
+		s := search.New(search.Config{Dir: dir, Link: link{net, id}, Members: func() []string { return members },
+			Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Turns: &searches,
+			Keys: keys{hashes: []string{"old", "new of " + id}}, Archive: new(archive),
+			Incarnation: func() uint64 { return 1 }, IsReconciled: func() bool { return true }})
+		s.Serve()
+		if asked == nil {
+			asked = s
+		}
+	}
+	all := func(q client.AuditSearchRequest) (records []client.AuditRecord, gaps []client.AuditGap) {
+		return collect(t, t.Context(), asked, q, false)
+	}
+	records, gaps := all(client.AuditSearchRequest{Path: "a/b", Since: start})
+	once := map[string]bool{}
+	for _, r := range records {
+		once[r.Request] = true
+	}
+	if len(records) != want || len(once) != want || len(gaps) > 0 {
+		t.Errorf("%d records, %d of them different, want %d; %v", len(records), len(once), want, gaps)
+	}
+	if !slices.IsSortedFunc(records, func(x, y client.AuditRecord) int { return x.Time.Compare(y.Time) }) {
+		t.Error("the records are not in the order of time")
+	}
+	err := searches.Take(t.Context(), "", func() { // another one is under way
+		short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+		defer cancel()
+		records, gaps := collect(t, short, asked, client.AuditSearchRequest{Path: "a/b", Since: start}, false)
+		if len(records) > 0 || len(gaps) != len(members) {
+			t.Errorf("it took no turn: %d records, %v", len(records), gaps)
+		}
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	net.mu.Lock()
+	net.down["b"] = true
+	net.mu.Unlock()
+	if records, gaps := all(client.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 || len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != client.GapSilent {
+		t.Errorf("%d records without a peer, %v", len(records), gaps)
+	}
+}

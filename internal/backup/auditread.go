@@ -1,0 +1,98 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// ArchivedLog is the result of checking one peer's audit log in an archive.
+type ArchivedLog struct {
+	*audit.Archived
+	Peer         string
+	Incarnations []uint64 // incarnations that have a part of the log
+	// Current reports whether the newest part of the log is of the newest incarnation in the
+	// archive.
+	Current bool
+	// Anchor is the point of the log that the newest state in the archive confirms, or nil.
+	Anchor *audit.Anchor
+}
+
+// VerifyAudit checks the audit logs in an archive, or only that of one peer if peer is set. It
+// checks that each object is authentic, that each chain is complete, and that it matches the anchor
+// in the newest archived state. noState is the reason why that state could not be read; it does not
+// concern the logs. VerifyAudit changes nothing.
+func VerifyAudit(ctx context.Context, r Reading, peer string) (logs []ArchivedLog, noState, err error) {
+	o, err := r.unseal(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	keys, list := o.keys, o.list
+	defer keys.Lock()
+	a := &archivedState{seal: keys, machine: fsm.New(fsm.Options{}), state: o.state, newest: o.newest}
+	if err := a.reinstate(); err != nil {
+		return nil, nil, err
+	}
+	plan, noState := snapshot.MakePlan(list, 0, 0)
+	var gap *snapshot.GapError
+	if errors.As(noState, &gap) {
+		plan, noState = snapshot.MakePlan(list, 0, gap.Have)
+	}
+	if noState == nil {
+		_, _, noState = r.Archive.Replay(ctx, plan, cipher{keys}, replayed{a.machine, r.Cluster}, r.Progress)
+	}
+	if ctx.Err() != nil {
+		return nil, nil, ctx.Err()
+	}
+	newest := snapshot.NewestIncarnation(list)
+	parts := map[string][]audit.Part{}
+	for _, i := range list {
+		if i.Kind == snapshot.Audit && (peer == "" || peer == i.Peer) {
+			parts[i.Peer] = append(parts[i.Peer], archivedPart(ctx, r, cipher{keys}, i))
+		}
+	}
+	for name, of := range parts {
+		log := ArchivedLog{Peer: name}
+		for _, p := range of { // sorted by name
+			if !slices.Contains(log.Incarnations, p.Incarnation) {
+				log.Incarnations = append(log.Incarnations, p.Incarnation)
+			}
+		}
+		log.Current = slices.Max(log.Incarnations) >= newest
+		if anchor, ok := a.machine.View().Anchor(name); ok && noState == nil {
+			log.Anchor = &audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
+		}
+		if log.Archived, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
+			return nil, nil, err
+		}
+		logs = append(logs, log)
+	}
+	slices.SortFunc(logs, func(x, y ArchivedLog) int { return cmp.Compare(x.Peer, y.Peer) })
+	return logs, noState, nil
+}
+
+func archivedPart(ctx context.Context, r Reading, c snapshot.Cipher, i snapshot.Item) audit.Part {
+	p := audit.Part{Name: i.Name, Peer: i.Peer, Stored: i.Modified, Incarnation: i.Incarnation,
+		First: i.First, Last: i.Last}
+	p.Read = func(read func(io.Reader) error) error {
+		if r.Progress != nil {
+			r.Progress(i)
+		}
+		err := r.Archive.ReadAudit(ctx, i, c, read)
+		switch {
+		case errors.Is(err, snapshot.ErrDamaged), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrForeign):
+			return fmt.Errorf("%w: %w", audit.ErrAltered, err)
+		case errors.Is(err, snapshot.ErrNotFound):
+			return fmt.Errorf("%w: %w", audit.ErrMissing, err)
+		}
+		return err
+	}
+	return p
+}

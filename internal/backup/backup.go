@@ -1,0 +1,181 @@
+// Package backup keeps copies of the cluster's state in an archive, proves that they can be
+// restored, and restores them.
+//
+// Backup is the service of a running peer. The leader, while it has its keys, ships the log, makes
+// snapshots, drills them, and deletes old ones according to the retention settings. Every peer
+// ships its own audit log. When an operator asks for it, any peer can drill, export, or restore an
+// archived state into the running cluster.
+//
+// ColdStart begins a cluster from the archive after all peers have lost their disks. Reading opens
+// an archive with recovery shares, without a cluster.
+//
+// The package assumes that the object store may fail, and may lose, alter or add objects. It
+// guarantees:
+//
+//   - Data from the store is authenticated before it is used.
+//   - No plaintext goes to the store.
+//   - No write of a client waits for the archive.
+//   - A peer of a rehearsal changes nothing in the store.
+package backup
+
+import (
+	"context"
+	"log/slog"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// stepTimeout bounds one step of a loop.
+const stepTimeout = 5 * time.Second
+
+// Door serves requests that need the keys.
+type Door interface {
+	Sealed() bool
+	// OfOwnAccord runs act and records it as an action of this peer itself. The parameter by is the
+	// setting or the earlier request that caused it.
+	OfOwnAccord(id, op, by, detail string, act func() error) error
+}
+
+// Log is the committed log on this peer.
+type Log interface {
+	// Identity returns the cluster's id and the incarnation of this peer's data. ok is false until
+	// the cluster has formed.
+	Identity() (id [16]byte, incarnation uint64, ok bool)
+	Applied() uint64
+	// Entries returns the entries after the index after. It returns snapshot.ErrCompacted if the
+	// log no longer has them.
+	Entries(after uint64, maxBytes int) (entries []snapshot.LogEntry, through uint64, err error)
+}
+
+// Config has the settings of a Backup and the other parts of its peer.
+type Config struct {
+	ID       string // id of this peer
+	Archive  string // address of the archive, or of its stores; empty if there is none
+	Quorum   int    // number of stores that must have what is archived; 0 means a majority
+	Spool    string // directory for encrypted temporary files
+	AuditDir string
+	// RotateAudit closes the current audit file if it has records. It is called once in AuditEvery.
+	RotateAudit func() error
+	AuditEvery  time.Duration
+	// Rehearsal forbids writes to the archive even if the incarnation is not that of a rehearsal.
+	Rehearsal bool
+	// SnapshotEvery is the time between two snapshots. A setting of the cluster overrides it.
+	SnapshotEvery time.Duration
+	// LogBytes is the size at which the log is compacted.
+	LogBytes int64
+	Replica  *replica.Replica
+	Log      Log
+	Seal     *seal.Seal
+	Door     Door
+	Link     rpc.Link
+	// Leader returns the leader's id and the state of its archive. They are empty and nil if no
+	// leader is known.
+	Leader func() (id string, archive *client.ArchiveStatus)
+	// MayChangeKeys returns an error if a serving peer could not open a new keyring.
+	MayChangeKeys func() error
+	Now           func() time.Time
+	// IsTimeKnown reports whether Now is the time of the cluster. See snapshot.ShipperConfig.
+	IsTimeKnown func(context.Context) bool
+	Logger      *slog.Logger
+}
+
+// Backup manages the archive at one peer. It is safe for concurrent use.
+type Backup struct {
+	cfg     Config
+	replica *replica.Replica
+	seal    *seal.Seal
+	door    Door
+	log     *slog.Logger
+	now     func() time.Time
+	life    context.Context // ends when the peer stops
+	work    sync.WaitGroup  // work that may outlast the request for it
+
+	shipper atomic.Pointer[snapshot.Shipper] // nil while this peer does not ship the log
+	shipped atomic.Uint64                    // index up to which another leader has shipped
+	// Snapshots on request, on the peer that ships the log.
+	saves    errand[snapshot.Item]
+	drills   errand[*fsmpb.Drill]          // drills, on any peer
+	pruned   atomic.Pointer[client.Pruned] // last result of retention, on the leader
+	audit    atomic.Pointer[client.AuditArchive]
+	restores sync.Mutex // held while this peer plans or carries out a restore into the cluster
+	others   others     // other clusters in the archive
+	several  several    // the stores of the archive, if it has more than one
+
+	superseded atomic.Pointer[supersession] // nil unless the last check found a higher incarnation
+	auditList  auditList                    // archived audit files, for searches
+}
+
+// New returns a Backup. All work ends with life.
+func New(life context.Context, cfg Config) *Backup {
+	return &Backup{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, door: cfg.Door, log: cfg.Logger, now: cfg.Now, life: life}
+}
+
+// Serve starts to answer the calls of other peers.
+func (b *Backup) Serve() { rpc.Serve(b.cfg.Link, callSave, b.saveHere) }
+
+// Run runs the loops for the archive until the peer stops.
+func (b *Backup) Run() {
+	loops := []func(){b.runTidy}
+	if b.cfg.Archive != "" && b.awaitIdentity() && !b.isRehearsal() {
+		loops = append(loops, b.runShip, b.runKnown, b.runShipAudit, b.runCare, b.runSuperseded)
+	}
+	for _, loop := range loops {
+		b.work.Go(loop)
+	}
+	<-b.life.Done()
+	b.work.Wait()
+}
+
+// Name returns the address of the archive for people, without credentials.
+func (b *Backup) Name() string {
+	list := Stores(b.cfg.Archive)
+	if len(list) == 1 {
+		name, _, _ := strings.Cut(b.cfg.Archive, "?")
+		return name
+	}
+	for i, one := range list {
+		list[i] = StoreName(one)
+	}
+	return strings.Join(list, ", ")
+}
+
+func (b *Backup) step() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(b.life, stepTimeout)
+}
+
+// state returns the state of the seal after a read index.
+func (b *Backup) state(ctx context.Context) (seal.State, error) {
+	view, err := b.replica.Fresh(ctx)
+	if err != nil {
+		return seal.State{}, err
+	}
+	return replica.SealState(view), nil
+}
+
+// open opens the configured archive. In a rehearsal, its stores refuse every change.
+func (b *Backup) open() (*snapshot.Archive, error) {
+	if err := os.MkdirAll(b.cfg.Spool, 0o700); err != nil {
+		return nil, err
+	}
+	if len(Stores(b.cfg.Archive)) == 1 {
+		return openGuarded(b.life, b.cfg.Archive, b.cfg.Spool, b.mayWrite)
+	}
+	bucket, err := b.openSeveral()
+	if err != nil {
+		return nil, err
+	}
+	return snapshot.New(bucket, "", b.cfg.Spool), nil
+}
+
+var errNoArchive = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "no_archive", Message: "this peer has none: start the peers with --archive, or save into a file (--out)"}

@@ -1,0 +1,136 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// Only one incarnation of a cluster should write to its archive. A rehearsal never does. The leader
+// of any other cluster watches for a second writer.
+
+var errRehearsal = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "rehearsal",
+	Message: "this cluster is a rehearsal: it has no objects in the archive, and never writes there"}
+
+// isRehearsal reports whether this peer belongs to a rehearsal.
+func (b *Backup) isRehearsal() bool {
+	_, incarnation, _ := b.cfg.Log.Identity()
+	return b.cfg.Rehearsal || rehearsal.Is(incarnation)
+}
+
+// mayWrite guards every store that this peer opens.
+func (b *Backup) mayWrite() error {
+	if b.isRehearsal() {
+		return errRehearsal
+	}
+	return nil
+}
+
+// awaitIdentity waits until this peer knows its incarnation. It returns false if the peer stops first.
+func (b *Backup) awaitIdentity() bool {
+	for {
+		if _, _, ok := b.cfg.Log.Identity(); ok {
+			return true
+		}
+		if !wait.Sleep(b.life, 50*time.Millisecond) {
+			return false
+		}
+	}
+}
+
+// AlarmSuperseded is on while the archive has a higher incarnation than the cluster that ships.
+const AlarmSuperseded = "archive-superseded"
+
+// supersededEvery is the time between two checks for a higher incarnation. Each is one short listing.
+const supersededEvery = 10 * time.Second
+
+// supersession is a higher incarnation in the archive.
+type supersession struct {
+	by    uint64
+	since time.Time // time at which this peer first saw it
+}
+
+// runSuperseded checks for a higher incarnation while this peer ships the log.
+func (b *Backup) runSuperseded() {
+	var archive *snapshot.Archive
+	recorded := false // a drill has recorded the current finding
+	for wait.Sleep(b.life, supersededEvery) {
+		if b.shipper.Load() == nil {
+			b.superseded.Store(nil)
+			continue
+		}
+		if archive == nil {
+			if archive, _ = b.open(); archive == nil {
+				continue // runShip reports it
+			}
+		}
+		ctx, cancel := b.while(b.life, b.cares)
+		// The shipper reports a store that fails. The last finding stays meanwhile.
+		if higher, err := b.findHigher(ctx, archive); err == nil {
+			// The failed drill shows on all peers. Its record also reaches the archive, so that a
+			// restore can tell that this cluster was alive, even if no client writes.
+			recorded = higher != 0 && (recorded || b.drillBySchedule(ctx))
+		}
+		cancel()
+	}
+}
+
+// findHigher returns a higher incarnation that has written to the archive, or 0. It updates the alarm.
+func (b *Backup) findHigher(ctx context.Context, archive *snapshot.Archive) (uint64, error) {
+	id, incarnation, _ := b.cfg.Log.Identity()
+	higher, err := archive.HigherIncarnation(ctx, id, incarnation, cipher{b.seal})
+	switch known := b.superseded.Load(); {
+	case err != nil:
+	case higher == 0:
+		b.superseded.Store(nil)
+	case known == nil || known.by != higher:
+		b.superseded.Store(&supersession{by: higher, since: b.now()})
+		b.log.Error("another cluster with a higher incarnation has written to the archive", "incarnation", higher)
+	}
+	return higher, err
+}
+
+// checkSoleWriter returns an error if a restore from the archive would not choose this cluster.
+func (b *Backup) checkSoleWriter(ctx context.Context, archive *snapshot.Archive) error {
+	higher, err := b.findHigher(ctx, archive)
+	switch {
+	case err != nil:
+		return err
+	case higher != 0:
+		return fmt.Errorf("another cluster has written to the archive, as the higher incarnation %d", higher)
+	}
+	return b.checkFork(ctx, archive)
+}
+
+// checkFork returns a *snapshot.ForkError if two incarnations wrote to the archive side by side.
+func (b *Backup) checkFork(ctx context.Context, archive *snapshot.Archive) error {
+	id, _, _ := b.cfg.Log.Identity()
+	list, err := archive.List(ctx, id)
+	if err != nil {
+		return err
+	}
+	ours, findings, err := snapshot.Examine(list, cipher{b.seal}, 0, snapshot.AnyIndex)
+	if err != nil {
+		return err
+	}
+	return archive.CheckFork(ctx, ours, findings.Forged)
+}
+
+func (b *Backup) supersededAlarm(a *client.ArchiveStatus) client.Alarm {
+	id, own, _ := b.cfg.Log.Identity()
+	alarm := client.Alarm{Kind: AlarmSuperseded, Detail: fmt.Sprintf("another cluster was restored from the archive "+
+		"and has written to it as incarnation %d; this one is incarnation %d. A restore needs --incarnation now, "+
+		"and nothing is pruned. Find out which cluster the applications use, and stop the other. If this one stays, "+
+		"move v1/%x/%020d/ out of the archive, or give the peers a new --archive (docs/recovery.md)",
+		a.SupersededBy, own, id, a.SupersededBy)}
+	if s := b.superseded.Load(); s != nil {
+		alarm.Since = s.since
+	}
+	return alarm
+}

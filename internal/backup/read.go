@@ -1,0 +1,433 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/keymanager"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// Reading describes the state to read from an archive, and has the shares that open it.
+type Reading struct {
+	Archive     *snapshot.Archive
+	Cluster     [16]byte // zero means the only cluster in the archive
+	Incarnation uint64   // 0 means the newest; a *snapshot.ForkError then means that it must be named
+	Index       uint64   // 0 means the newest in the archive
+	// Time, if set, overrides Index: the state that the archive had then, by the clocks of the peers.
+	Time time.Time
+	// Shares open the newest keyring that is the cluster's. They must reach the threshold of its share
+	// set.
+	Shares   []client.RestoreRequest
+	Progress func(snapshot.Item)
+	Logger   *slog.Logger
+}
+
+// Report describes a state that was read from an archive.
+type Report struct {
+	Cluster     [16]byte
+	Incarnation uint64
+	Snapshot    snapshot.Header
+	Name        string // name of the snapshot's object
+	Segments    int
+	Entries     int    // entries that were applied to the snapshot
+	Index, Term uint64 // index and term of the resulting state
+	Level       uint32
+	Secrets     int
+	Versions    int
+	Policies    int
+	Data        [32]byte // hash of secrets and policies
+	// Newest is the time at which the newest object of the cluster was stored, by the store's clock.
+	// An archive cannot tell whether later objects were deleted.
+	Newest  time.Time
+	Objects []snapshot.Item // all objects of the cluster
+	// Ignored describes the objects that the cluster did not store, as far as these keys can tell. It
+	// is empty if there are none.
+	Ignored string
+}
+
+// archivedState is a state from an archive, with the keys for its records.
+type archivedState struct {
+	report  Report
+	machine *fsm.Machine
+	seal    *seal.Seal
+	state   seal.State // state of the seal with the newest keyring
+	newest  *fsmpb.SnapshotHeader
+	highest uint64 // highest incarnation with an object in the archive
+}
+
+// opened has the keys of an archive, and the objects that are the cluster's.
+type opened struct {
+	keys     *seal.Seal
+	state    seal.State // state of the seal with the newest keyring
+	newest   *fsmpb.SnapshotHeader
+	list     []snapshot.Item
+	findings snapshot.Findings
+}
+
+var errSeveralClusters = errors.New("the archive holds more than one cluster: name the one that is meant")
+
+// Needs returns the state of the seal whose cluster and share set the shares must be of. It is that
+// of the newest keyring that can be read, and not authenticated.
+func (r Reading) Needs(ctx context.Context) (name string, st seal.State, err error) {
+	_, rings, err := r.objects(ctx)
+	if err != nil {
+		return "", st, err
+	}
+	var first error
+	for _, item := range rings {
+		if st, _, err = r.keyring(ctx, item); err == nil {
+			return item.Name, st, nil
+		}
+		if first == nil {
+			first = err
+		}
+		if !passable(err) {
+			break
+		}
+	}
+	return "", st, first
+}
+
+// objects lists the objects of the cluster, believed or not, and its keyrings with the newest first.
+func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err error) {
+	list, err = r.Archive.List(ctx, r.Cluster)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, i := range list {
+		if r.Cluster == [16]byte{} {
+			r.Cluster = i.Cluster
+		}
+		if i.Cluster != r.Cluster {
+			return nil, nil, errSeveralClusters
+		}
+	}
+	if rings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
+		return list, rings, err
+	}
+	// After a fork, the newest keyring lacks the keys that the other incarnation has made since. No key is
+	// open yet, so all objects of older incarnations are unknown.
+	last := snapshot.NewestIncarnation(list)
+	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.Item) bool { return i.Incarnation < last })
+	if err = r.Archive.CheckFork(ctx, newer, list); errors.As(err, new(*snapshot.ForkError)) {
+		var own, others []snapshot.Item
+		for _, i := range rings {
+			if i.Incarnation == r.Incarnation {
+				own = append(own, i)
+			} else {
+				others = append(others, i)
+			}
+		}
+		return list, append(own, others...), nil
+	}
+	return list, rings, err
+}
+
+func (r *Reading) keyring(ctx context.Context, item snapshot.Item) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
+	_, b, err := r.Archive.ReadKeyring(ctx, item)
+	if err != nil {
+		return st, nil, err
+	}
+	if st, pb, err = sealOf(b); err == nil && st.Cluster.ID != r.Cluster {
+		err = fmt.Errorf("%s: %w", item.Name, snapshot.ErrForeign)
+	}
+	return st, pb, err
+}
+
+// passable reports whether a keyring may be passed over after err. If the store did not answer, an
+// older keyring would hide newer objects.
+func passable(err error) bool {
+	return !errors.Is(err, snapshot.ErrUnavailable) && !errors.Is(err, snapshot.ErrForbidden) && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)
+}
+
+// unlock opens the newest keyring that is the cluster's, with keys that open gets for its state. A
+// writer to the archive can add keyrings: invented ones, or old ones under a new name. They do not
+// open, or their names are not the cluster's, and the next one is tried.
+func (r *Reading) unlock(ctx context.Context, keys *seal.Seal, open func(seal.State) error) (o opened, err error) {
+	list, rings, err := r.objects(ctx)
+	if err != nil {
+		return o, err
+	}
+	var first error
+	for _, item := range rings {
+		st, pb, err := r.keyring(ctx, item)
+		if err != nil && !passable(err) {
+			return o, err
+		}
+		if err == nil {
+			// With the root key from one keyring, the others of its share set open too.
+			if keys.Sealed() || keys.Follow(st) != nil {
+				err = open(st)
+			}
+		}
+		if err == nil {
+			o = opened{keys: keys, state: st, newest: pb}
+			if o.list, o.findings, err = snapshot.Examine(list, cipher{keys}, 0, snapshot.AnyIndex); err == nil && slices.Contains(o.list, item) {
+				return o, nil
+			}
+			err = errors.Join(err, fmt.Errorf("%s: %w", item.Name, snapshot.ErrForeign))
+		}
+		if ctx.Err() != nil {
+			return o, ctx.Err()
+		}
+		// Shares of another set say less than any other reason.
+		if first == nil || foreignShare(first) && !foreignShare(err) {
+			first = err
+		}
+	}
+	keys.Lock()
+	return o, first
+}
+
+func foreignShare(err error) bool {
+	var known *secret.Error
+	return errors.As(err, &known) && known.Reason == "share_foreign"
+}
+
+// open reads the archive as r describes, and checks that each record decrypts. The caller locks the
+// seal.
+func (r Reading) open(ctx context.Context) (*archivedState, error) {
+	o, err := r.unseal(ctx)
+	if err != nil {
+		return nil, err
+	}
+	a, err := r.openWith(ctx, o)
+	if err != nil {
+		o.keys.Lock()
+	}
+	return a, err
+}
+
+// unseal opens the newest keyring with the shares. The caller locks the seal.
+func (r *Reading) unseal(ctx context.Context) (opened, error) {
+	if r.Logger == nil {
+		r.Logger = slog.New(slog.DiscardHandler)
+	}
+	keys := seal.New(seal.Config{Logger: r.Logger})
+	return r.unlock(ctx, keys, func(st seal.State) error {
+		collector := seal.NewCollector()
+		defer collector.Close()
+		for _, share := range r.Shares {
+			if err := keymanager.Restorable(st, share); err != nil {
+				return err
+			}
+			if _, err := collector.Add(st, share.Index, share.Share); err != nil {
+				return keymanager.ShareError(err)
+			}
+		}
+		return keys.UnsealWith(st, collector)
+	})
+}
+
+// openWith is open with the given keys.
+func (r Reading) openWith(ctx context.Context, o opened) (*archivedState, error) {
+	if r.Incarnation == 0 {
+		if err := r.Archive.CheckFork(ctx, o.list, o.findings.Forged); err != nil {
+			return nil, err
+		}
+	}
+	a := &archivedState{seal: o.keys, machine: fsm.New(fsm.Options{}), state: o.state, newest: o.newest}
+	if err := a.read(ctx, r, o.list); err != nil {
+		return nil, err
+	}
+	a.report.Newest, a.report.Objects, a.report.Ignored = newest(o.list), o.list, o.findings.String()
+	return a, nil
+}
+
+// begin turns the archived state into one that a cluster can begin with. The new incarnation is
+// above all in the archive.
+func (a *archivedState) begin() (cluster.Seeding, error) {
+	view := a.machine.View()
+	index, term := view.Index(), view.Term()
+	state := proto.Clone(a.newest.Seal).(*fsmpb.SealState)
+	state.Keyring, state.Epochs = a.state.Keyring, replica.Epochs(a.state.Epochs)
+	if err := a.machine.Renew(state, a.newest.Incarnation); err != nil {
+		return cluster.Seeding{}, err
+	}
+	return cluster.Seeding{ClusterID: a.report.Cluster, Incarnation: max(a.highest, a.newest.Incarnation) + 1,
+		Index: a.report.Index + restoreGap, Term: term + 1, StateIndex: index, StateTerm: term, State: stateSnapshot{a.machine.View()}}, nil
+}
+
+func (a *archivedState) read(ctx context.Context, r Reading, list []snapshot.Item) error {
+	if err := a.reinstate(); err != nil {
+		return err
+	}
+	if !r.Time.IsZero() {
+		var err error
+		if r.Index, err = r.Archive.IndexAt(ctx, list, r.Incarnation, r.Time); err != nil {
+			return err
+		}
+	}
+	plan, err := snapshot.MakePlan(list, r.Incarnation, r.Index)
+	if err != nil {
+		return err
+	}
+	if err := a.replay(ctx, r, plan); err != nil {
+		return err
+	}
+	known := max(a.report.Incarnation, a.newest.Incarnation)
+	for _, i := range list {
+		if i.Incarnation <= known+maxLead {
+			a.highest = max(a.highest, i.Incarnation)
+		}
+	}
+	return nil
+}
+
+// maxLead is the greatest plausible distance between an incarnation in an object's name and the
+// authenticated ones. A restore raises the incarnation by less than 2^20. A name beyond maxLead was
+// forged, and must not use up the incarnations.
+const maxLead = 1 << 40
+
+// reinstate makes all keys of the keyring usable. Older objects may need keys that the live peers
+// have archived.
+func (a *archivedState) reinstate() error {
+	keyring, epochs, err := a.seal.Reinstate(a.state)
+	if err != nil {
+		return err
+	}
+	a.state.Keyring, a.state.Epochs = keyring, epochs
+	return a.seal.Follow(a.state)
+}
+
+// reportOf returns the report that is known from the plan alone.
+func reportOf(cluster [16]byte, plan snapshot.Plan) Report {
+	return Report{Cluster: cluster, Incarnation: plan.Snapshot.Incarnation, Snapshot: snapshot.Header{Last: plan.Snapshot.Last}, Name: plan.Snapshot.Name, Segments: len(plan.Segments)}
+}
+
+// replay reads the objects of the plan, and decrypts every record of the resulting state.
+func (a *archivedState) replay(ctx context.Context, r Reading, plan snapshot.Plan) error {
+	a.report = reportOf(r.Cluster, plan)
+	h, entries, err := r.Archive.Replay(ctx, plan, cipher{a.seal}, replayed{a.machine, r.Cluster}, r.Progress)
+	if err != nil {
+		return err
+	}
+	view := a.machine.View()
+	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.Last, view.Term(), view.Level()
+	a.report.Secrets, a.report.Policies = view.SecretCount(), view.PolicyCount()
+	a.report.Data, _ = view.Hashes()
+	return a.decryptAll(ctx)
+}
+
+// errRecord means that a record of the archive does not decrypt.
+var errRecord = errors.New("a record does not open under the keyring of the archive")
+
+// decryptAll decrypts every record of the state.
+func (a *archivedState) decryptAll(ctx context.Context) error {
+	a.report.Versions = 0
+	k := replica.Keys{Seal: a.seal}
+	open := func(kind replica.Kind, token fsm.Token, version uint64, sealed []byte) error {
+		plain, err := k.Decrypt(kind, token, version, sealed)
+		clear(plain)
+		switch {
+		case err == nil:
+		case a.seal.Sealed():
+			return seal.ErrSealed
+		default:
+			return fmt.Errorf("%w: %s of %x", errRecord, kind, token[:4])
+		}
+		return ctx.Err()
+	}
+	view := a.machine.View()
+	for s := range view.Secrets() {
+		token := fsm.Token(s.Token)
+		if err := open(replica.KindName, token, 0, s.Name); err != nil {
+			return err
+		}
+		if len(s.Custom) > 0 {
+			if err := open(replica.KindCustom, token, 0, s.Custom); err != nil {
+				return err
+			}
+		}
+		for _, v := range s.Versions {
+			if v.Destroyed {
+				continue
+			}
+			a.report.Versions++
+			if err := open(replica.KindValue, token, v.Version, v.Value); err != nil {
+				return err
+			}
+		}
+	}
+	for p := range view.Policies() {
+		if err := open(replica.KindPolicy, fsm.Token(p.Token), 0, p.Body); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Verify reads the state that r describes. It checks that each object is authentic, that the log
+// has no gap, that the hashes match those of the peer that wrote them, and that each record
+// decrypts. It changes nothing.
+func Verify(ctx context.Context, r Reading) (Report, error) {
+	a, err := r.open(ctx)
+	if err != nil {
+		return Report{}, err
+	}
+	a.seal.Lock()
+	return a.report, nil
+}
+
+// replayed applies an archive to a state machine.
+type replayed struct {
+	*fsm.Machine
+	cluster [16]byte
+}
+
+func (m replayed) Restore(h snapshot.Header, r io.Reader) error {
+	if err := m.Machine.Restore(r); err != nil {
+		return err
+	}
+	view := m.View()
+	id, _ := view.Cluster()
+	data, all := view.Hashes()
+	if view.Index() != h.Last || data != h.Data || all != h.All || [16]byte(id) != m.cluster {
+		return fmt.Errorf("%w: the state is not the one that its header describes", snapshot.ErrForeign)
+	}
+	return nil
+}
+
+func (m replayed) Apply(e snapshot.LogEntry) error {
+	commands, err := cluster.Entry{Index: e.Index, Term: e.Term, Data: e.Data}.Commands()
+	if err == nil {
+		_, err = m.Machine.Apply(e.Index, e.Term, commands)
+	}
+	return err
+}
+
+// stateSnapshot is a view that a cluster begins with.
+type stateSnapshot struct{ view *fsm.View }
+
+func (s stateSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
+
+// restoreGap is more than the number of entries that the previous cluster can have committed after
+// the last archived one. It corresponds to recoveryGap in package cluster.
+const restoreGap = 1 << 32
+
+// Seeding reads and verifies the state that r describes, and returns the data that a separate
+// cluster begins with. It changes nothing.
+func (r Reading) Seeding(ctx context.Context) (Report, cluster.Seeding, error) {
+	a, err := r.open(ctx)
+	if err != nil {
+		return Report{}, cluster.Seeding{}, err
+	}
+	defer a.seal.Lock()
+	seeding, err := a.begin()
+	return a.report, seeding, err
+}

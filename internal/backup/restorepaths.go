@@ -1,0 +1,228 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"crypto/subtle"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// A restore of selected secrets takes nothing away. It writes their archived values as new versions,
+// by ordinary writes of the caller.
+
+// PutFunc writes the next version of a secret, if expect is its newest one (0: it has none). It
+// authorizes and audits the write.
+type PutFunc = func(ctx context.Context, path string, values secret.Values, expect secret.Version) error
+
+// RestoreSecrets plans a restore of the secrets that q.Only selects. With the code of that plan, it
+// writes them with put, in the order of their paths. The code is refused once a selected secret has
+// changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
+// that have their archived value already.
+func (b *Backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest, put PutFunc,
+	progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
+	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
+		return plan, secret.Invalid("only", "give either a path or a prefix")
+	}
+	if q.Confirm != "" {
+		if q, err = targetOf(q); err != nil {
+			return plan, err
+		}
+	}
+	r, done, err := b.newRestore(ctx, progress)
+	if err != nil {
+		return plan, err
+	}
+	defer done()
+	if err := r.read(ctx, q); err != nil {
+		return plan, err
+	}
+	writes, err := r.selectSecrets(*q.Only)
+	if err != nil || q.Confirm == "" {
+		return r.plan, err
+	}
+	if subtle.ConstantTimeCompare([]byte(r.plan.Code), []byte(q.Confirm)) != 1 {
+		return plan, errSelectionOutdated
+	}
+	for i, w := range writes {
+		progress(client.RestoreLine{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
+		if err := r.write(ctx, w, put); err != nil {
+			return plan, stoppedAt(i, len(writes), err)
+		}
+	}
+	r.plan.RestoredAt = b.replica.View().Index()
+	return r.plan, nil
+}
+
+var errSelectionOutdated = restoreConflict("plan_outdated", "the code is not that of the plan as it would be now: "+
+	"a selected secret has changed since (also by a restore with this code), keys were sealed, or the plan had "+
+	"another --path or --prefix; this request changed nothing: make a new plan, without --confirm")
+
+// secretWrite is one secret that a restore writes.
+type secretWrite struct {
+	path     string
+	archived *fsmpb.Secret
+	expect   secret.Version // newest version in the cluster; 0 if there is none
+}
+
+// selectSecrets returns the selected secrets whose archived value differs from the current one, and
+// describes them in the plan.
+func (r *liveRestore) selectSecrets(only client.Selection) (writes []secretWrite, err error) {
+	p := &r.plan
+	var compared []string // current state of each selected secret
+	for archived := range r.opened.machine.View().Secrets() {
+		path, err := r.pathOf(archived)
+		if err != nil {
+			return nil, err
+		}
+		if path != only.Path && (only.Prefix == "" || !strings.HasPrefix(path, only.Prefix)) {
+			continue
+		}
+		// An older version must not take the place of a deleted one: it may be a revoked password.
+		if newestVersion(archived) == nil {
+			p.Deleted++
+			continue
+		}
+		current, _ := r.live.Secret(fsm.Token(archived.Token))
+		expect, newest := secret.Version(fsm.NextVersion(current)-1), newestVersion(current)
+		// The time tells a version from one with the same number before a purge.
+		compared = append(compared, fmt.Sprintf("%x %d %t %d", archived.Token, expect, newest != nil, newest.GetCreated()))
+		switch {
+		case newest == nil:
+			p.SecretNames.Appear = append(p.SecretNames.Appear, path)
+		case r.hasSameValue(archived, current):
+			p.Unchanged++
+			continue
+		default:
+			p.SecretNames.Change = append(p.SecretNames.Change, path)
+		}
+		writes = append(writes, secretWrite{path, archived, expect})
+	}
+	if len(writes)+p.Unchanged == 0 {
+		return nil, &secret.Error{Code: secret.CodeNotFound, Reason: "nothing_selected", Message: fmt.Sprintf(
+			"the archived state of index %d has no such secret, or only deleted ones; nothing was changed: "+
+				"choose an earlier state with --at", p.Index)}
+	}
+	slices.Sort(compared)
+	p.Only, p.Code = &only, restoreCode(*p, r.state, fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
+	names := &p.SecretNames
+	p.SecretChanges = client.RecordChanges{Appear: uint64(len(names.Appear)), Change: uint64(len(names.Change))}
+	names.Appear, names.Change = firstNames(names.Appear), firstNames(names.Change)
+	slices.SortFunc(writes, func(x, y secretWrite) int { return strings.Compare(x.path, y.path) })
+	return writes, nil
+}
+
+// newestVersion returns the newest version of a secret, or nil if it is deleted or there is none.
+func newestVersion(s *fsmpb.Secret) *fsmpb.Version {
+	if list := s.GetVersions(); len(list) > 0 && list[len(list)-1].Deleted == 0 {
+		return list[len(list)-1]
+	}
+	return nil
+}
+
+func (r *liveRestore) decrypt(kind replica.Kind, token []byte, version uint64, sealed []byte) ([]byte, error) {
+	return replica.Keys{Seal: r.opened.seal}.Decrypt(kind, fsm.Token(token), version, sealed)
+}
+
+func (r *liveRestore) pathOf(s *fsmpb.Secret) (string, error) {
+	path, err := r.decrypt(replica.KindName, s.Token, 0, s.Name)
+	return string(path), err
+}
+
+// valueOf decrypts the newest version of a secret, which must not be deleted. The caller clears it.
+func (r *liveRestore) valueOf(s *fsmpb.Secret) ([]byte, error) {
+	v := newestVersion(s)
+	return r.decrypt(replica.KindValue, s.Token, v.Version, v.Value)
+}
+
+// hasSameValue reports whether the newest versions of two secrets decrypt to the same value.
+func (r *liveRestore) hasSameValue(a, b *fsmpb.Secret) bool {
+	x, errX := r.valueOf(a)
+	defer clear(x)
+	y, errY := r.valueOf(b)
+	defer clear(y)
+	return errX == nil && errY == nil && bytes.Equal(x, y)
+}
+
+func (r *liveRestore) write(ctx context.Context, w secretWrite, put PutFunc) error {
+	if err := ctx.Err(); err != nil {
+		return &secret.Error{Code: secret.CodeUnavailable, Message: "the request ended", Cause: err}
+	}
+	plain, err := r.valueOf(w.archived)
+	if err != nil {
+		return err
+	}
+	defer clear(plain)
+	object, binary, err := secret.ParsePlaintext(plain)
+	if err != nil {
+		return err
+	}
+	values, err := secret.ParseValues(object, binary)
+	if err != nil {
+		return err
+	}
+	return put(ctx, w.path, values, w.expect)
+}
+
+// stoppedAt returns the error of a restore whose write failed after others had succeeded.
+func stoppedAt(written, total int, err error) error {
+	why := "a secret could not be written"
+	e := &secret.Error{Code: secret.CodeOf(err), Subject: "restore", Reason: "restore_incomplete", Cause: err}
+	if known := (*secret.Error)(nil); errors.As(err, &known) {
+		why = known.Message
+	}
+	e.Message = fmt.Sprintf("it stopped after %d of %d secrets (%s); make a new plan for the rest, without --confirm",
+		written, total, why)
+	return e
+}
+
+// namesOf returns the sorted names of records. A record that does not decrypt has the name "?", so that
+// damage does not prevent the restore that repairs it.
+func (r *liveRestore) namesOf(t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error)) client.RecordNames {
+	list := func(in *fsm.View, tokens []fsm.Token) (names []string) {
+		for _, token := range tokens {
+			text, err := name(in, token)
+			if err != nil {
+				text = "?"
+			}
+			names = append(names, text)
+		}
+		return firstNames(names)
+	}
+	archived := r.opened.machine.View()
+	return client.RecordNames{Appear: list(archived, t.Appear), Vanish: list(r.live, t.Vanish),
+		Change: list(archived, t.Change)}
+}
+
+func (r *liveRestore) secretName(in *fsm.View, token fsm.Token) (string, error) {
+	s, _ := in.Secret(token)
+	return r.pathOf(s)
+}
+
+func (r *liveRestore) policyName(in *fsm.View, token fsm.Token) (string, error) {
+	p, _ := in.Policy(token)
+	plain, err := r.decrypt(replica.KindPolicy, p.Token, 0, p.Body)
+	if err != nil {
+		return "", err
+	}
+	var body struct {
+		Name string `json:"name"`
+	}
+	err = json.Unmarshal(plain, &body)
+	return body.Name, err
+}
+
+// firstNames sorts names, and returns as many as a plan may have.
+func firstNames(names []string) []string {
+	slices.Sort(names)
+	return names[:min(len(names), client.MaxPlanNames)]
+}

@@ -1,0 +1,86 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"io"
+	"os"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// Snapshots on request of an operator, into the archive or into a file.
+
+const callSave = "backup.save"
+
+// Save asks the leader, which ships the log, to make a snapshot.
+func (b *Backup) Save(ctx context.Context, q client.ErrandRequest) (client.SnapshotAnswer, error) {
+	if b.cfg.Archive == "" {
+		return client.SnapshotAnswer{}, errNoArchive
+	}
+	if b.isRehearsal() {
+		return client.SnapshotAnswer{}, errRehearsal
+	}
+	answer, err := rpc.Ask[client.ErrandRequest, client.SnapshotAnswer](ctx, b.cfg.Link, rpc.Leader, callSave, q)
+	// Asking again does no harm, so this error does not say that the outcome is unknown.
+	if errors.Is(err, rpc.ErrNoAnswer) {
+		err = &secret.Error{Code: secret.CodeUnavailable, Message: "the leader, which ships into the archive, does not answer; ask again", Cause: err}
+	}
+	return answer, err
+}
+
+// saveHere makes a snapshot on the peer that ships the log.
+func (b *Backup) saveHere(ctx context.Context, q client.ErrandRequest) (answer client.SnapshotAnswer, err error) {
+	id, err := client.ParseID(q.ID)
+	if err != nil {
+		return answer, err
+	}
+	s := b.shipper.Load()
+	if s == nil {
+		return answer, &secret.Error{Code: secret.CodeUnavailable, Subject: "archive", Message: "no peer ships into the archive now, which takes a leader with its keys and --archive; see 'spikectl status'"}
+	}
+	item, done, err := b.saves.do(ctx, id, b.work.Go, func() (snapshot.Item, error) { return s.Save(b.life) })
+	if err != nil {
+		return answer, saveError(err)
+	}
+	return client.SnapshotAnswer{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
+}
+
+// saveError returns the error that callers get if a snapshot could not be stored.
+func saveError(err error) error {
+	var known *secret.Error
+	switch {
+	case errors.As(err, &known):
+		return known
+	case errors.Is(err, snapshot.ErrForbidden):
+		return &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "archive_forbidden", Message: err.Error(), Cause: err}
+	}
+	return &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "archive_failed", Message: err.Error(), Cause: err}
+}
+
+// Export writes the current state as a single-file archive. It includes everything that was
+// acknowledged before the call.
+func (b *Backup) Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error {
+	if b.door.Sealed() {
+		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys to write an archive with"}
+	}
+	id, incarnation, ok := b.cfg.Log.Identity()
+	if !ok {
+		return errNotFormed
+	}
+	if _, err := b.replica.Fresh(ctx); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(b.cfg.Spool, 0o700); err != nil {
+		return err
+	}
+	cfg := snapshot.ShipperConfig{Source: source{b}, Cipher: cipher{b.seal}, Cluster: id, Incarnation: incarnation, Peer: b.cfg.ID, Now: b.now,
+		IsTimeKnown: b.cfg.IsTimeKnown}
+	_, err := snapshot.Export(ctx, cfg, b.cfg.Spool, begin)
+	return err
+}
+
+var errNotFormed = &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster has not formed yet"}

@@ -1,0 +1,278 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"crypto/subtle"
+	"errors"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/failpoint"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Second half of a restore into the running cluster: the archived records are staged on all peers,
+// and then replace the current ones.
+
+const (
+	// stageBytes is the size of a chunk. With its frame it still fits into one entry.
+	stageBytes = 250 << 10
+	// commitTries bounds the attempts to commit. An attempt fails if the keyring has changed.
+	commitTries = 5
+	// stagePatience is the time for which the log may accept nothing.
+	stagePatience = 30 * time.Second
+	// shipPatience is the time for which the archive may accept nothing while a restore waits for
+	// it.
+	shipPatience = 20 * time.Second
+)
+
+// carryOut stages the archived records and then replaces the current ones.
+func (r *liveRestore) carryOut(ctx context.Context) (err error) {
+	view := r.opened.machine.View()
+	begin := view.BeginRestore(r.id, [16]byte(r.request))
+	defer func() {
+		if err != nil {
+			err = r.giveUp(ctx, err)
+		}
+	}()
+	opened, err := r.propose(ctx, &fsmpb.Command{Basis: replica.Basis(r.state.Generation), Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
+	if err != nil {
+		return err
+	}
+	r.begun = opened.Index
+	failpoint.Hit(failpoint.NodeRestoreBegin)
+	if err := r.stage(ctx, view, begin); err != nil {
+		if secret.CodeOf(err) == secret.CodeInternal {
+			return errGivenUp(err)
+		}
+		return err
+	}
+	if ctx.Err() != nil {
+		return errGivenUp(ctx.Err())
+	}
+	failpoint.Hit(failpoint.NodeRestoreCommitBefore)
+	// From here on the restore continues even if the caller leaves, because its outcome must become
+	// known.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*stagePatience)
+	defer cancel()
+	r.commits = true
+	return r.commit(ctx, begin)
+}
+
+// giveUp abandons a restore that failed with cause, even if the caller has left. An abandoned
+// restore can never be committed, so its outcome is certain then. giveUp returns nil if the plan
+// was carried out after all, by this attempt or by another one with the same code.
+func (r *liveRestore) giveUp(ctx context.Context, cause error) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stepTimeout)
+	defer cancel()
+	_, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.id[:]}}})
+	done, unread := r.committed(ctx)
+	switch {
+	case done:
+		return nil
+	case err == nil && secret.CodeOf(cause) == secret.CodeUnknown:
+		return errGivenUp(cause)
+	case err != nil && unread != nil && (r.commits || secret.CodeOf(cause) == secret.CodeConflict):
+		return &secret.Error{Code: secret.CodeUnknown, Message: "it could not be found out whether the restore was done: ask again with the same code, which says so", Cause: errors.Join(cause, unread)}
+	case err != nil && secret.CodeOf(err) != secret.CodeConflict:
+		r.b.log.Warn("the staging area of a restore that failed could not be cleared; the leader does it in some minutes", "error", err)
+	}
+	return cause
+}
+
+func errGivenUp(cause error) error {
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "the restore was given up; nothing was changed", Cause: cause}
+}
+
+// doneAt returns the index at which v was restored with this code, or 0.
+func (r *liveRestore) doneAt(v *fsm.View) uint64 {
+	if last := v.Restored(); last != nil && subtle.ConstantTimeCompare(last.Request, r.request) == 1 {
+		return last.Index
+	}
+	return 0
+}
+
+// committed reports whether the last committed restore is the one with this code.
+func (r *liveRestore) committed(ctx context.Context) (bool, error) {
+	if _, err := r.b.replica.WaitRead(ctx); err != nil {
+		return false, err
+	}
+	at := r.doneAt(r.b.replica.View())
+	if at == 0 {
+		return false, nil
+	}
+	r.plan.RestoredAt = at
+	r.b.log.Info("a state of the archive was restored into the cluster", "incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
+	return true, nil
+}
+
+// stage sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
+// state machine refuses such a chunk only after all peers have stored it.
+func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
+	step := client.RestoreLine{Step: "staging", Total: begin.Secrets + begin.Policies}
+	r.progress(step)
+	for c := range view.RestoreChunks(r.id, stageBytes) {
+		if err := cmp.Or(r.pace(ctx), context.Cause(ctx)); err != nil {
+			return err
+		}
+		result, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: c}})
+		if err != nil {
+			return err
+		}
+		r.sent = result.Index
+		failpoint.Hit(failpoint.NodeRestoreChunk)
+		step.Done += uint64(len(c.Secrets) + len(c.Policies))
+		r.progress(step)
+	}
+	return r.archived(ctx, r.begun)
+}
+
+// pace waits until the archive has most of the log entries that the restore wrote. If the log were
+// compacted before it is shipped, the archive would miss a part. Then the state that the restore
+// replaces could not be restored.
+func (r *liveRestore) pace(ctx context.Context) error {
+	if r.paced += stageBytes; r.paced < int(r.b.cfg.LogBytes)*3/8 {
+		return nil
+	}
+	mark := r.marked
+	r.paced, r.marked = 0, r.sent
+	return r.archived(ctx, mark)
+}
+
+// archived waits until the archive has the log up to index.
+func (r *liveRestore) archived(ctx context.Context, index uint64) error {
+	if r.b.isRehearsal() { // it archives nothing
+		return nil
+	}
+	shipped, since := uint64(0), time.Now()
+	for {
+		now := uint64(0)
+		if _, a := r.b.cfg.Leader(); a != nil {
+			now = a.Shipped
+		}
+		switch {
+		case now >= index:
+			return nil
+		case now > shipped:
+			shipped, since = now, time.Now()
+		case time.Since(since) > shipPatience:
+			return restoreConflict("archive_behind", "the archive takes nothing of the log now, and what the restore would take away would not be in it; nothing was changed: see 'spikectl status'")
+		}
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(20 * time.Millisecond):
+		}
+	}
+}
+
+// commit replaces the current records by the staged ones, with a keyring made from the current one.
+// If the keyring has changed in the meantime, commit verifies everything again with the new one,
+// because keys may have been pruned.
+func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) error {
+	for try := 1; ; try++ {
+		if err := r.awaitRootKey(); err != nil {
+			return err
+		}
+		replaces := sha256.Sum256(r.state.Keyring)
+		set := r.state.Committed.ID
+		result, err := r.propose(ctx, &fsmpb.Command{Basis: replica.Basis(r.state.Generation), Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
+			Id: r.id[:], DataHash: begin.DataHash,
+			Keyring: &fsmpb.ReplaceKeyring{Committed: set[:], Replaces: replaces[:], Keyring: r.opened.state.Keyring, Epochs: replica.Epochs(r.opened.state.Epochs)}}}})
+		if err == nil {
+			failpoint.Hit(failpoint.NodeRestoreCommitAfter)
+			r.plan.RestoredAt = result.Index
+			// Wait until this peer has applied it, so that the caller's next read shows it.
+			_, _ = r.committed(ctx)
+			return nil
+		}
+		if result.GetCode() != fsmpb.Code_CONFLICT || try == commitTries {
+			return err
+		}
+		if len(result.GetCurrent().GetPendingSet()) > 0 && !wait.Sleep(r.b.life, time.Second) {
+			return err
+		}
+		if err := r.renew(ctx); err != nil {
+			return err
+		}
+	}
+}
+
+// awaitRootKey waits briefly until every serving peer can open the keyring of the commit. After a
+// rekey, that usually takes a moment.
+func (r *liveRestore) awaitRootKey() error {
+	for try := 1; ; try++ {
+		err := r.b.cfg.MayChangeKeys()
+		if err == nil || try == commitTries || !wait.Sleep(r.b.life, time.Second) {
+			return err
+		}
+	}
+}
+
+// renew reads the current keyring, and verifies the staged records with it.
+func (r *liveRestore) renew(ctx context.Context) error {
+	keys, state, err := r.reinstate(ctx)
+	if err != nil {
+		return err
+	}
+	r.opened.seal.Lock()
+	r.opened.seal, r.opened.state = keys, state
+	return archiveError(r.opened.decryptAll(ctx))
+}
+
+// propose sends a command of the restore until it gets an answer. Each of these commands may be
+// repeated. A refusal is returned as both a result and an error.
+func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
+	began := time.Now()
+	_, commits := command.Op.(*fsmpb.Command_CommitRestore)
+	unknown := false
+	for {
+		attempt, cancel := context.WithTimeout(ctx, stepTimeout)
+		result, err := r.b.replica.Command(attempt, command)
+		cancel()
+		if err == nil {
+			return result, refusedRestore(result)
+		}
+		code := secret.CodeOf(err)
+		unknown = unknown || code == secret.CodeUnknown
+		if code == secret.CodeTooLarge || r.b.life.Err() != nil || ctx.Err() != nil || time.Since(began) > stagePatience {
+			if commits && unknown {
+				return nil, &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: the restore may or may not have been made; ask again with the same code, which says so", Cause: err}
+			}
+			return nil, errGivenUp(err)
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(50 * time.Millisecond):
+		}
+	}
+}
+
+func refusedRestore(result *fsmpb.Result) error {
+	switch result.Code {
+	case fsmpb.Code_OK:
+		return nil
+	case fsmpb.Code_SEALED:
+		return replica.KeyError(seal.ErrOperatorSealed)
+	case fsmpb.Code_BASIS_MOVED:
+		return restoreConflict("plan_outdated", "the cluster was sealed, or something restored, since the plan was made; nothing was changed by this: ask for a new plan")
+	case fsmpb.Code_SUPERSEDED:
+		return restoreConflict("superseded", "another restore came in between, or this one was given up for want of progress; nothing was changed by this")
+	case fsmpb.Code_CONFLICT:
+		return restoreConflict("keyring_moved", "keys are being rotated, or a share set is pending; nothing was changed: ask again when that is over")
+	case fsmpb.Code_STATE_FULL:
+		return secret.Errorf(secret.CodeFull, "what the archive holds is over the limit of this cluster's state; raise state_limit_bytes first; nothing was changed")
+	}
+	return &secret.Error{Code: secret.CodeInternal, Message: "the restore was refused by the state machine; nothing was changed", Reason: result.Code.String(), Cause: errors.New(result.Reason)}
+}
+
+func restoreConflict(reason, message string) error {
+	return &secret.Error{Code: secret.CodeConflict, Subject: "restore", Message: message, Reason: reason}
+}

@@ -1,0 +1,206 @@
+// Package identity gives a process its SPIFFE identity, and the TLS configurations for it.
+//
+// It assumes a SPIFFE Workload API on a local socket: a SPIRE agent, or the development
+// authority in internal/identity/devca. It guarantees for every handshake, in both directions:
+//
+//   - This process presents its current SVID.
+//   - It verifies the peer's whole chain against the current trust bundle.
+//   - The peer's leaf certificate names exactly one URI.
+//   - No session is resumed, because Go itself does not check certificates again then
+//     (golang/go#77217).
+//
+// The caller decides which peers may connect: every configuration takes an authorize function.
+// Without such a function, no peer may connect.
+package identity
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"github.com/spiffe/go-spiffe/v2/workloadapi"
+)
+
+// SocketEnv is the environment variable with the Workload API's address. It is used when
+// Options.Socket is empty.
+const SocketEnv = workloadapi.SocketEnv
+
+// DefaultSocket is the usual address of a SPIRE agent. It is used when no other is configured.
+const DefaultSocket = "unix:///tmp/spire-agent/public/api.sock"
+
+// DefaultTimeout is the longest wait for the first SVID, unless Options.Timeout is set.
+const DefaultTimeout = 30 * time.Second
+
+// ErrUnavailable is wrapped by the error of Open if no SVID arrived in time.
+var ErrUnavailable = errors.New("no SVID from the SPIFFE Workload API")
+
+// Options configures the connection to the Workload API.
+type Options struct {
+	// Socket is the Workload API's address: unix:///path, tcp://ip:port, or an absolute path. If it
+	// is empty, SPIFFE_ENDPOINT_SOCKET is used, and DefaultSocket if that is unset too.
+	Socket string
+	// Timeout is the longest wait for the first SVID. Zero means DefaultTimeout.
+	Timeout time.Duration
+	// Own reports whether an id is this process's. The first SVID that Own accepts gives the process
+	// its id, which then never changes. If Own is nil, every id is accepted.
+	Own func(spiffeid.ID) bool
+	// Impatient makes Open fail as soon as the agent says that this process is not registered.
+	// Services wait instead, because their registration may reach the agent after their start.
+	Impatient bool
+	// Logger receives the problems of the Workload API. If it is nil, they are not logged.
+	Logger *slog.Logger
+}
+
+// Source is the identity of this process: its SVID and the trust bundles. Both are kept current
+// in the background. All methods are safe for concurrent use.
+type Source struct {
+	svids   x509svid.Source
+	bundles x509bundle.Source
+	agent   *agent // nil for a Source made by New
+}
+
+// New returns a Source that reads from the given go-spiffe sources, which must renew
+// themselves. Most programs use Open instead.
+func New(svids x509svid.Source, bundles x509bundle.Source) *Source {
+	return &Source{svids: svids, bundles: bundles}
+}
+
+// Open connects to the Workload API and waits for an SVID, for at most Options.Timeout. Its
+// error names the socket, the last problem there, and the next step. The error wraps
+// ErrUnavailable, or the error of ctx if ctx ended first.
+func Open(ctx context.Context, o Options) (*Source, error) {
+	addr, origin := address(o.Socket)
+	if err := workloadapi.ValidateAddress(addr); err != nil {
+		return nil, fmt.Errorf("identity: %s is %q: %w; write it as unix:///absolute/path", origin, addr, err)
+	}
+	timeout := o.Timeout
+	if timeout <= 0 {
+		timeout = DefaultTimeout
+	}
+	wait, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	follower, err := follow(ctx, addr, o.Own, o.Logger)
+	if err != nil {
+		return nil, fmt.Errorf("identity: %w: %w", ErrUnavailable, err)
+	}
+	if err = follower.first(wait, o.Impatient); err == nil {
+		return &Source{svids: follower, bundles: follower, agent: follower}, nil
+	}
+	defer follower.close()
+	if ctx.Err() != nil {
+		return nil, fmt.Errorf("identity: gave up waiting for an SVID from %s: %w", addr, ctx.Err())
+	}
+	reason, refusal := follower.state()
+	if refusal != nil {
+		return nil, fmt.Errorf("identity: %w: %s (%s): %w", ErrUnavailable, addr, origin, refusal)
+	}
+	if reason == "" {
+		reason = "no answer"
+	}
+	return nil, fmt.Errorf("identity: %w: nothing usable from %s (%s) within %s: %s; %s",
+		ErrUnavailable, addr, origin, timeout, reason, advice(addr))
+}
+
+// address returns the complete address, and its origin for error messages.
+func address(configured string) (addr, origin string) {
+	addr, origin = configured, "the configured socket"
+	if addr == "" {
+		if env, ok := workloadapi.GetDefaultAddress(); ok && env != "" {
+			addr, origin = env, SocketEnv
+		} else {
+			addr, origin = DefaultSocket, "the default socket, "+SocketEnv+" being unset"
+		}
+	}
+	if strings.HasPrefix(addr, "/") {
+		addr = "unix://" + addr
+	}
+	return addr, origin
+}
+
+// advice returns the next step for the usual causes of a missing SVID.
+func advice(addr string) string {
+	if path, ok := strings.CutPrefix(addr, "unix://"); ok {
+		switch info, err := os.Stat(path); {
+		case errors.Is(err, os.ErrNotExist):
+			return "there is no such socket: start the SPIRE agent, or set " + SocketEnv
+		case errors.Is(err, os.ErrPermission):
+			return "this user may not reach the socket: check the permissions of its directory"
+		case err == nil && info.Mode()&os.ModeSocket == 0:
+			return "that is not a socket: check " + SocketEnv
+		}
+	}
+	return "check that the SPIRE agent runs and has an entry for this process"
+}
+
+// ID returns the SPIFFE id of the current SVID, or the zero ID after Close.
+func (s *Source) ID() spiffeid.ID {
+	v, err := s.svids.GetX509SVID()
+	if err != nil {
+		return spiffeid.ID{}
+	}
+	return v.ID
+}
+
+// Expiry returns the end of the current SVID's validity, or the zero time after Close.
+func (s *Source) Expiry() time.Time {
+	v, err := s.svids.GetX509SVID()
+	if err != nil || len(v.Certificates) == 0 {
+		return time.Time{}
+	}
+	return v.Certificates[0].NotAfter
+}
+
+// DevelopmentAuthority is the organization in the certificates of internal/identity/devca.
+const DevelopmentAuthority = "SPIKE HA development authority"
+
+// Development reports whether the current SVID comes from the development authority, which gives
+// every program the identity that it asks for.
+func (s *Source) Development() bool {
+	v, err := s.svids.GetX509SVID()
+	return err == nil && len(v.Certificates) > 0 && slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentAuthority)
+}
+
+// Changed returns a channel that is closed when the SVID, a bundle or the result of Check changes
+// next. Call it before reading them, so that no change is missed. The channel is nil for a Source
+// made by New.
+func (s *Source) Changed() <-chan struct{} {
+	if s.agent == nil {
+		return nil
+	}
+	return s.agent.next()
+}
+
+// Check returns an error if this process has no right to its identity any more: its SVID has ended,
+// or the agent's last answer had no SVID with the id of this process. It returns nil while the
+// agent is away and the SVID holds.
+func (s *Source) Check(now time.Time) error {
+	if s.agent == nil {
+		return nil
+	}
+	problem, refusal := s.agent.state()
+	if end := s.Expiry(); !now.Before(end) {
+		if problem == "" {
+			problem = "the agent sent no new one"
+		}
+		return fmt.Errorf("the SVID ended at %s: %s", end.UTC().Format(time.RFC3339), problem)
+	}
+	return refusal
+}
+
+// Close ends the connection to the Workload API. Later handshakes fail; existing connections
+// stay.
+func (s *Source) Close() error {
+	if s.agent == nil {
+		return nil
+	}
+	return s.agent.close()
+}

@@ -1,0 +1,328 @@
+package keymanager_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
+	"github.com/spike-ha/spike-ha/internal/keymanager"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+func reason(err error) string {
+	var e *secret.Error
+	if errors.As(err, &e) {
+		return e.Reason
+	}
+	return ""
+}
+
+// The status prints every reason. Waiting for the bootstrap is no problem.
+func TestPeerOfANewClusterLacksNoKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := newWorld(t).start(t, t.TempDir())
+		synctest.Wait()
+		if reason := p.Reason(); reason != "" {
+			t.Error(reason)
+		}
+	})
+}
+
+// A starting peer gets its keys from the Keepers, and a Keeper that lost its share gets it back.
+func TestKeysComeAndKeepersAreFilled(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	p.stop()
+	again := p.world.start(t, p.dir)
+	again.eventually("it serves", func() bool { return !again.door.Sealed() })
+	k := p.world.keepers[0]
+	k.restart()
+	again.eventually("the Keeper has its share", func() bool { slots, _ := k.Holds(ctx); return len(slots) == 1 })
+}
+
+// When the entry that seals the cluster is applied, the keys are dropped and the door is closed.
+// After an operator unseals the cluster, both return.
+func TestSealOfTheCluster(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	if err := p.SetSealed(ctx, true, client.SealRequest{}); err != nil {
+		t.Fatal(err)
+	}
+	if !p.seal.Sealed() || !p.door.Sealed() {
+		t.Fatal("it was acknowledged, and keys are here")
+	}
+	if err := p.SetSealed(ctx, false, client.SealRequest{}); err != nil {
+		t.Fatal(err)
+	}
+	p.eventually("it serves", func() bool { return !p.door.Sealed() })
+}
+
+// The seal of one peer outlasts a restart, until an operator removes it.
+func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	if err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1"}); err != nil || !p.seal.Sealed() {
+		t.Fatal(err)
+	}
+	p.stop()
+	again := p.world.start(t, p.dir)
+	again.eventually("it says why", func() bool { return strings.Contains(again.Reason(), "an operator sealed this peer") })
+	if !again.door.Sealed() || again.PeerSealed() == nil {
+		t.Fatal("a restart opened it")
+	}
+	if err := again.SetSealed(ctx, false, client.SealRequest{Peer: "nexus-1"}); err != nil {
+		t.Fatal(err)
+	}
+	again.eventually("it serves", func() bool { return !again.door.Sealed() })
+}
+
+// The seal of a peer and its end are acknowledged only when they are on the disk.
+func TestSealOfOnePeerIsDurable(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	for on, synced := range map[bool][]string{true: {".new-*", "."}, false: {"."}} {
+		durabletest.Check(t, func(dir string) func() error {
+			p.stop()
+			p = p.world.start(t, dir)
+			request := client.SealRequest{Peer: "nexus-1", Force: true}
+			if err := p.SetSealed(ctx, !on, request); err != nil {
+				t.Fatal(err)
+			}
+			return func() error { return p.SetSealed(ctx, on, request) }
+		}, synced...)
+	}
+}
+
+// An operator seals a peer while it asks the cluster whether it may have keys. It gets none, not
+// even for a moment.
+func TestNoKeysAfterASeal(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	p.stop()
+	asks, sealed := make(chan struct{}), make(chan struct{})
+	p.world.log.beforeRead.Store(new(func() { close(asks); <-sealed }))
+	p = p.world.start(t, p.dir)
+	<-asks
+	err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1", Force: true})
+	p.noKeys.Store(true)
+	close(sealed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.eventually("it says why", func() bool { return strings.Contains(p.Reason(), "an operator sealed this peer") })
+}
+
+// After a rekey, operators write new recovery shares. A peer that lacks the new root key sends them
+// to another one.
+func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	other := p.world.start(t, t.TempDir())
+	other.eventually("it serves", func() bool { return !other.door.Sealed() })
+	other.halt()
+	p.setMembers(keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous", Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}})
+	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID()}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := other.RecoveryShares(ctx); secret.CodeOf(err) != secret.CodeUnavailable {
+		t.Errorf("%v, want a refusal that the client retries", err)
+	}
+}
+
+// The status of the keys counts all records, in turns with other long requests.
+func TestKeyStatusTakesTurns(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	err := p.turns.Take(ctx, "another", func() {
+		short, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
+		defer cancel()
+		if keys, err := p.Keys(short); err == nil {
+			t.Errorf("it took no turn: %+v", keys)
+		}
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := p.Keys(ctx); err != nil {
+		t.Error(err)
+	}
+}
+
+// A seal must not destroy the last copy of the root key. It is allowed if the Keepers have their
+// shares, if another peer has keys, or if recovery shares were written.
+func TestLastKeysStay(t *testing.T) {
+	t.Parallel()
+	ofPeer := client.SealRequest{Peer: "nexus-1"}
+	for name, c := range map[string]struct {
+		prepare func(*peer, string)
+		allowed bool
+	}{
+		"nothing is left":       {func(*peer, string) {}, false},
+		"another peer has keys": {func(p *peer, set string) { p.setMembers(keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: set}) }, true},
+		"it has others": {func(p *peer, set string) {
+			p.setMembers(keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: "other"})
+		}, false},
+		"people have shares": {func(p *peer, set string) {
+			if err := p.RecoveryWritten(ctx, client.RecoveryWrittenRequest{ShareSet: set}); err != nil {
+				p.t.Fatal(err)
+			}
+		}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := opened(t)
+			p.t = t
+			keys, err := p.Keys(ctx)
+			if err != nil {
+				t.Fatal(err)
+			}
+			c.prepare(p, keys.ShareSet.ID)
+			p.world.noRefill.Store(true)
+			p.world.lose()
+			err = p.SetSealed(ctx, true, ofPeer)
+			if c.allowed && err != nil || !c.allowed && (reason(err) != "last_keys" || p.seal.Sealed()) {
+				t.Errorf("%v; sealed: %t", err, p.seal.Sealed())
+			}
+		})
+	}
+}
+
+// A learner gets a vote when it has the keys that others have. In a cluster without keys it needs none.
+func TestLearnersNeedKeysForAVote(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	keys, err := p.Keys(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	set := keys.ShareSet.ID
+	p.stop() // so only the other members can have keys
+	for name, c := range map[string]struct {
+		learner, other keymanager.Holder
+		allowed        bool
+	}{
+		"it has none":           {keymanager.Holder{}, keymanager.Holder{ShareSet: set}, false},
+		"it has the last ones":  {keymanager.Holder{ShareSet: "other"}, keymanager.Holder{ShareSet: set}, false},
+		"it has them":           {keymanager.Holder{ShareSet: set}, keymanager.Holder{ShareSet: set}, true},
+		"nobody has any":        {keymanager.Holder{}, keymanager.Holder{}, true},
+		"it has a vote already": {keymanager.Holder{Votes: true}, keymanager.Holder{ShareSet: set}, true},
+	} {
+		c.learner.ID, c.other.ID = "nexus-2", "nexus-3"
+		p.setMembers(c.learner, c.other)
+		if err := p.MayVote("nexus-2"); c.allowed && err != nil || !c.allowed && reason(err) != client.ReasonNotCaughtUp {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+// If the Keepers are empty and no peer has keys, recovery shares unseal the cluster. Then the
+// Keepers get their shares again.
+func TestRecoveryShares(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	shares, err := p.RecoveryShares(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.stop()
+	p.world.lose()
+	again := p.world.start(t, p.dir)
+	wrong := client.RestoreRequest{Index: 1, Share: make([]byte, 32)}
+	if _, err := again.Restore(ctx, wrong); reason(err) != "share_wrong" {
+		t.Fatal(err)
+	}
+	for i, s := range shares[:2] {
+		answer, err := again.Restore(ctx, client.RestoreRequest{Index: s.Index, Share: s.Bytes[:]})
+		if err != nil || answer.Restored != (i == 1) {
+			t.Fatalf("share %d: %+v, %v", s.Index, answer, err)
+		}
+	}
+	if again.door.Sealed() {
+		t.Fatal("the shares were taken, and it does not serve")
+	}
+	for _, k := range p.world.keepers {
+		if slots, _ := k.Holds(ctx); len(slots) != 1 {
+			t.Errorf("%s holds %d shares", k.name, len(slots))
+		}
+	}
+}
+
+// Each refusal names its reason, and leaves the keys as they are.
+func TestRefusals(t *testing.T) {
+	t.Parallel()
+	early := newWorld(t).start(t, t.TempDir())
+	if err := early.SetSealed(ctx, true, client.SealRequest{}); reason(err) != "not_initialised" {
+		t.Errorf("a seal without keys: %v", err)
+	}
+	if shares, err := early.RecoveryShares(ctx); secret.CodeOf(err) != secret.CodeUnavailable || len(shares) > 0 {
+		t.Errorf("shares without keys: %v", err)
+	}
+
+	p := opened(t)
+	shares, err := p.RecoveryShares(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	give := func(change func(*client.RestoreRequest)) error {
+		r := client.RestoreRequest{Index: shares[0].Index, Share: append([]byte(nil), shares[0].Bytes[:]...)}
+		change(&r)
+		_, err := p.Restore(ctx, r)
+		return err
+	}
+	rekey := func(r client.RekeyRequest) error {
+		r.ID = strings.Repeat("0a", 16)
+		return p.Rekey(ctx, r)
+	}
+	keys, err := p.Keys(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for want, do := range map[string]func() error{
+		"not_sealed":            func() error { return give(func(*client.RestoreRequest) {}) },
+		"share_foreign_cluster": func() error { return give(func(r *client.RestoreRequest) { r.Cluster = make([]byte, 16) }) },
+		"share_foreign":         func() error { return give(func(r *client.RestoreRequest) { r.Set = make([]byte, 16) }) },
+		"share_index_unknown":   func() error { return give(func(r *client.RestoreRequest) { r.Index = 9 }) },
+		"keeper_unknown": func() error {
+			p.setMembers(keymanager.Holder{ID: "nexus-1", Keepers: []string{"keeper-1"}})
+			return rekey(client.RekeyRequest{Force: true})
+		},
+		"superseded": func() error {
+			return p.RecoveryWritten(ctx, client.RecoveryWrittenRequest{ShareSet: strings.Repeat("0a", 16)})
+		},
+	} {
+		if err := do(); reason(err) != want {
+			t.Errorf("%v, want %s", err, want)
+		}
+	}
+	if err := rekey(client.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}}); secret.CodeOf(err) != secret.CodeInvalid {
+		t.Errorf("a Keeper that it does not know: %v", err)
+	}
+	if now, err := p.Keys(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil || p.door.Sealed() {
+		t.Errorf("something was changed: %+v, %v", now, err)
+	}
+	if err := p.SetSealed(ctx, true, client.SealRequest{}); err != nil {
+		t.Fatal(err)
+	}
+	if err := give(func(*client.RestoreRequest) {}); reason(err) != "operator_sealed" {
+		t.Errorf("a share for a sealed cluster: %v", err)
+	}
+}
+
+// A peer is sealed only if its disk has the mark. Otherwise a restart would open it.
+func TestSealOfOnePeerNeedsItsDisk(t *testing.T) {
+	t.Parallel()
+	p := opened(t)
+	if err := os.RemoveAll(p.dir); err != nil {
+		t.Fatal(err)
+	}
+	if err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1"}); secret.CodeOf(err) != secret.CodeUnavailable || p.PeerSealed() != nil {
+		t.Errorf("%v, %v", err, p.PeerSealed())
+	}
+}

@@ -1,0 +1,133 @@
+package keymanager
+
+import (
+	"bytes"
+	"context"
+	"encoding/hex"
+	"iter"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// RotateKeys puts a keyring with new keys into the log. It changes no records. The leader encrypts
+// them again later (runRotate).
+func (c *Custody) RotateKeys(ctx context.Context, q client.RotateRequest) error {
+	list := seal.Rotatable
+	if len(q.Purposes) > 0 {
+		list = nil
+		for _, p := range q.Purposes {
+			list = append(list, seal.Purpose(p))
+		}
+	}
+	ledger := pinned{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
+	if err := c.MayChangeKeys(); err != nil {
+		return err
+	}
+	return replica.KeyringError(c.seal.Rotate(ctx, ledger, list))
+}
+
+// MayChangeKeys returns an error while a serving peer lacks the committed root key. A rotation or a
+// restore would seal that peer, because it cannot open the keys that they bring.
+func (c *Custody) MayChangeKeys() error {
+	late, _, _ := c.behind()
+	if len(late) == 0 {
+		return nil
+	}
+	return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Reason: "rekey_unfinished",
+		Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key from the Keepers first, or would be sealed by this; " +
+			"nothing was changed: see the peer's reason in 'spikectl status --format json', and ask again when the peer has the key or is sealed"}
+}
+
+// PruneKeys permanently deletes archived keys.
+func (c *Custody) PruneKeys(ctx context.Context, q client.PruneKeysRequest) (client.PruneKeysAnswer, error) {
+	pruned, err := c.seal.Prune(ctx, c.ledger(), q.Before)
+	return client.PruneKeysAnswer{Pruned: pruned}, replica.KeyringError(err)
+}
+
+// Keys describes the keys, and counts the records under each one. It reads the headers of the
+// ciphertexts and decrypts nothing.
+func (c *Custody) Keys(ctx context.Context) (client.KeysAnswer, error) {
+	if _, err := c.ledger().State(ctx); err != nil {
+		return client.KeysAnswer{}, replica.Unavailable(err)
+	}
+	view := c.replica.View()
+	epochs, err := c.seal.Epochs(replica.SealState(view))
+	if err != nil {
+		return client.KeysAnswer{}, replica.KeyringError(err)
+	}
+	uses := make([]int, len(epochs))
+	count := func(sealed []byte) {
+		id := seal.RecordEpoch(sealed)
+		for i := range epochs {
+			if bytes.Equal(epochs[i].ID, id) {
+				uses[i]++
+				return
+			}
+		}
+	}
+	next, stop := iter.Pull(ciphertexts(view))
+	defer stop()
+	err = c.cfg.Turns.Work(ctx, "key status", func() (more bool) {
+		var some []byte
+		for range 100 {
+			if some, more = next(); !more {
+				return false
+			}
+			count(some)
+		}
+		return true
+	})
+	if err != nil {
+		return client.KeysAnswer{}, err
+	}
+	pb := view.Seal()
+	status := client.KeysAnswer{Epochs: make([]client.KeyEpoch, 0, len(epochs)), ShareSet: describeSet(pb.Committed), Pending: describeSet(pb.Pending), Inherited: c.seal.Inherited()}
+	for i, e := range epochs {
+		k := client.KeyEpoch{Purpose: string(e.Purpose), ID: hex.EncodeToString(e.ID), Status: string(e.Status), Created: e.Created}
+		if e.Purpose == seal.Data || e.Purpose == seal.Path {
+			k.Records = &uses[i]
+		}
+		if e.Purpose == seal.Data {
+			status.Records += *k.Records
+			if e.Status != seal.Current {
+				status.Stale += *k.Records
+			}
+		}
+		status.Epochs = append(status.Epochs, k)
+	}
+	return status, nil
+}
+
+// ciphertexts are the names, custom metadata, values and policies of a view.
+func ciphertexts(view *fsm.View) iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		for s := range view.Secrets() {
+			if !yield(s.Name) || !yield(s.Custom) {
+				return
+			}
+			for _, v := range s.Versions {
+				if !yield(v.Value) {
+					return
+				}
+			}
+		}
+		for p := range view.Policies() {
+			if !yield(p.Body) {
+				return
+			}
+		}
+	}
+}
+
+func describeSet(pb *fsmpb.ShareSet) *client.ShareSet {
+	if pb == nil {
+		return nil
+	}
+	return &client.ShareSet{ID: hex.EncodeToString(pb.Id), Shares: int(pb.Shares), Threshold: int(pb.Threshold), Keepers: pb.Keepers}
+}

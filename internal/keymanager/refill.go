@@ -1,0 +1,99 @@
+package keymanager
+
+import (
+	"encoding/hex"
+	"slices"
+	"time"
+
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/seal"
+)
+
+// refillEvery is the time between two checks by the peer that looks after the Keepers. A check
+// costs each Keeper one proof. A restarted Keeper gets its share again within about this time.
+const refillEvery = 2 * time.Second
+
+// runRefill keeps the Keepers supplied with their shares, and tells them the members of the cluster.
+// It does both every KeeperInterval, and at once when a check finds a Keeper without its share or
+// without the current members.
+//
+// A refill needs the committed root key. Normally the leader does it. If the leader lacks that key, for
+// example because it is sealed or after a rekey, every peer that has the key does it. Concurrent
+// refills do no harm, because they place the same shares. Telling the members needs no key, so the
+// leader always does that: a removal must reach the Keepers of a sealed cluster, too.
+func (c *Custody) runRefill() {
+	last := c.now()
+	for wait.Sleep(c.life, refillEvery) {
+		st := replica.SealState(c.replica.View())
+		set, hasKeys := c.seal.ShareSetInUse()
+		canRefill := hasKeys && !st.Sealed && st.Committed != nil && set == st.Committed.ID
+		if st.Committed == nil || !c.replica.Leads() && !(canRefill && c.leaderLacks(set)) {
+			c.noteRosters(nil) // another peer looks after the Keepers
+			continue
+		}
+		l, err := c.keepers.lookSince(c.life, c.now())
+		if err == nil {
+			differences := c.compareRosters(l, st.Cluster.ID)
+			c.noteRosters(differences)
+			if canRefill {
+				c.keepers.watch(l)
+			}
+			isRefillable := func(r seal.KeeperReport) bool { return r.Health.Refillable() }
+			isDue := c.now().Sub(last) >= c.cfg.KeeperInterval || slices.ContainsFunc(l.reports, isRefillable)
+			switch {
+			case canRefill && (isDue || len(differences) > 0):
+				last = c.now()
+				err = c.refill()
+			case len(differences) > 0:
+				err = c.tellMembers()
+			}
+		}
+		if err != nil && c.life.Err() == nil {
+			c.log.Warn("the Keepers could not be looked after", "error", err)
+		}
+	}
+}
+
+// tellMembers sends the Keepers the current members, without a key.
+func (c *Custody) tellMembers() error {
+	ctx, cancel := c.step()
+	defer cancel()
+	st, err := c.ledger().State(ctx)
+	if err == nil {
+		c.seal.Settle(ctx, st, c.keepers.all())
+	}
+	return err
+}
+
+// refill gives the Keepers that need it their shares. It uses the newest state, because an older
+// one may have a share set that is no longer the cluster's.
+func (c *Custody) refill() error {
+	ctx, cancel := c.step()
+	defer cancel()
+	st, err := c.ledger().State(ctx)
+	if err != nil {
+		return err
+	}
+	if st.Committed == nil || st.Sealed {
+		return nil
+	}
+	l := &look{began: c.now(), done: make(chan struct{}), set: *st.Committed, inUse: st.Committed.ID}
+	if l.reports, l.err = c.seal.Refill(ctx, st, c.keepers.all()); l.err != nil {
+		return l.err
+	}
+	c.keepers.publish(l)
+	c.keepers.watch(l)
+	for _, r := range l.reports {
+		if r.Refilled {
+			c.log.Info("a Keeper was given its share again", "keeper", r.Name)
+		}
+	}
+	return nil
+}
+
+// leaderLacks reports whether the leader does not have the root key of the share set.
+func (c *Custody) leaderLacks(set [16]byte) bool {
+	leader, known := c.cfg.Members.Leader()
+	return known && leader.ShareSet != hex.EncodeToString(set[:])
+}

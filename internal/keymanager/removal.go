@@ -1,0 +1,108 @@
+package keymanager
+
+import (
+	"context"
+	"crypto/rand"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// A removed peer drops its keys. Two removals at the same time, or a removal and a seal, must not
+// each count on the keys that the other one takes. So a removal has three steps:
+//
+//  1. It gives notice to the member. From then on, the member reports that it leaves.
+//  2. It checks that the cluster can be unsealed without that member.
+//  3. It changes the membership.
+//
+// Of two such operations, at least one sees the other's notice in its check. A member that does not
+// answer gets no notice, but no check counts on a silent member either.
+
+const (
+	callNotice = "custody.notice"
+	// noticeTimeout bounds each wait that a notice adds to a removal.
+	noticeTimeout = time.Second
+	// removalTimeout bounds a removal after its notice.
+	removalTimeout = 10 * time.Second
+	// noticeLife is the time after which a notice expires, because its sender may have crashed.
+	noticeLife = 2 * removalTimeout
+)
+
+// Remove calls remove, which takes the member id out of the cluster. It refuses if the cluster could
+// not be unsealed again without the keys of that member.
+func (c *Custody) Remove(ctx context.Context, id string, remove func(context.Context) error) error {
+	st, err := c.ledger().State(ctx)
+	if err != nil {
+		return replica.Unavailable(err)
+	}
+	if c.canDropAll(ctx, st) {
+		return remove(ctx)
+	}
+	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
+	defer cancel()
+	removal := rand.Text()
+	c.sendNotice(id, notice{Removal: removal})
+	if err = c.mayDrop(ctx, st, func(member string) bool { return member == id }); err == nil {
+		err = remove(ctx)
+	}
+	if err != nil && secret.CodeOf(err) != secret.CodeUnknown {
+		c.sendNotice(id, notice{Removal: removal, Withdrawn: true})
+	}
+	return err
+}
+
+// canDropAll reports whether this peer can tell at once that the cluster needs the keys of no peer.
+func (c *Custody) canDropAll(ctx context.Context, st seal.State) bool {
+	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
+	defer cancel()
+	proven, _ := c.proveHere(ctx, st.Committed.ID)
+	return proven.Good >= st.Committed.Threshold
+}
+
+// notice tells a member that it is about to be removed.
+type notice struct {
+	Removal   string `json:"removal"`             // random id of the removal
+	Withdrawn bool   `json:"withdrawn,omitempty"` // the removal was refused
+}
+
+// sendNotice ignores errors, because a dead member must be removable.
+func (c *Custody) sendNotice(id string, n notice) {
+	ctx, cancel := context.WithTimeout(c.life, noticeTimeout)
+	defer cancel()
+	_, _ = rpc.Ask[notice, struct{}](ctx, c.cfg.Link, id, callNotice, n)
+}
+
+// notices holds the notices that this peer has received. It is safe for concurrent use.
+type notices struct {
+	now func() time.Time
+
+	mu     sync.Mutex           // guards expiry
+	expiry map[string]time.Time // end of each notice, by the id of its removal
+}
+
+func (ns *notices) receive(_ context.Context, n notice) (done struct{}, err error) {
+	ns.mu.Lock()
+	defer ns.mu.Unlock()
+	if n.Withdrawn {
+		delete(ns.expiry, n.Removal)
+	} else {
+		ns.expiry[n.Removal] = ns.now().Add(noticeLife)
+	}
+	return done, nil
+}
+
+// hasAny reports whether a notice is in force.
+func (ns *notices) hasAny() bool {
+	ns.mu.Lock()
+	defer ns.mu.Unlock()
+	maps.DeleteFunc(ns.expiry, func(_ string, end time.Time) bool { return ns.now().After(end) })
+	return len(ns.expiry) > 0
+}

@@ -1,0 +1,147 @@
+package keymanager
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/durable"
+	"github.com/spike-ha/spike-ha/internal/failpoint"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// An operator can seal the whole cluster or one peer. The seal of the cluster is an entry of the
+// log. Each peer drops its keys when it applies the entry, and a starting peer reads the state
+// before it asks the Keepers. The seal of one peer is a file in its data directory. It holds until
+// an operator removes it, so that a crash does not unseal the peer.
+
+// markName is the file that marks a sealed peer.
+const markName = "sealed-by-operator"
+
+const callSeal = "custody.seal"
+
+// sealCall asks a peer to seal or unseal itself.
+type sealCall struct {
+	On    bool `json:"on"`
+	Force bool `json:"force,omitempty"` // seal even if this destroys the last copy of the keys
+}
+
+// PeerSealed returns an error if an operator sealed this peer.
+func (c *Custody) PeerSealed() error {
+	if c.peerSealed.Load() {
+		return c.errPeerSealed()
+	}
+	return nil
+}
+
+// errPeerSealed returns the error that explains why a sealed peer has no keys, with the command
+// that unseals it.
+func (c *Custody) errPeerSealed() error {
+	return fmt.Errorf("an operator sealed this peer; 'spikectl operator unseal --peer %s' lets it have its keys", c.cfg.ID)
+}
+
+// SetSealed seals or unseals the cluster, or one peer. It does nothing if that is already so.
+// Before it seals the cluster, it checks that the cluster can be unsealed again. The log refuses
+// the seal if another share set was committed after that check.
+func (c *Custody) SetSealed(ctx context.Context, sealed bool, q client.SealRequest) error {
+	if q.Peer != "" {
+		return rpc.Order(ctx, c.cfg.Link, q.Peer, callSeal, sealCall{On: sealed, Force: q.Force},
+			"nothing was changed there, as far as can be known; stop the process to be sure that it has no keys")
+	}
+	for {
+		st, err := c.ledger().State(ctx)
+		switch {
+		case err != nil:
+			return replica.Unavailable(err)
+		case st.Committed == nil:
+			return &secret.Error{Code: secret.CodeConflict, Message: "the cluster was never initialised: it has no keys to seal", Reason: "not_initialised"}
+		case st.Sealed == sealed:
+			return nil
+		}
+		before, after := failpoint.NodeUnsealBefore, failpoint.NodeUnsealAfter
+		if sealed {
+			before, after = failpoint.NodeSealBefore, failpoint.NodeSealAfter
+		}
+		set := &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: st.Generation}
+		if sealed && !q.Force {
+			if err := c.mayDrop(ctx, st, func(string) bool { return true }); err != nil {
+				return err
+			}
+			set.Committed = st.Committed.ID[:]
+		}
+		failpoint.Hit(before)
+		result, err := c.replica.Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: set}})
+		switch {
+		case err != nil:
+			return replica.Unavailable(err)
+		case result.Code == fsmpb.Code_OK:
+			failpoint.Hit(after)
+			c.log.Info("an operator changed the seal of the cluster", "sealed", sealed)
+			return nil
+		// A conflict means that another request came first, so read the state again.
+		case result.Code != fsmpb.Code_CONFLICT:
+			return secret.Errorf(secret.CodeInternal, "the state machine refused it: %s", result.Code)
+		}
+	}
+}
+
+// sealHere seals or unseals this peer alone. When it returns, no new request is served with keys,
+// even after a restart.
+//
+// If the last two peers are sealed at the same time, each one sees that the other leaves.
+func (c *Custody) sealHere(ctx context.Context, call sealCall) (done struct{}, err error) {
+	c.marking.Lock()
+	defer c.marking.Unlock()
+	on := call.On
+	if on == c.peerSealed.Load() {
+		return done, nil
+	}
+	if on && !call.Force {
+		c.leaving.Add(1)
+		defer c.leaving.Add(-1)
+		st, err := c.ledger().State(ctx)
+		if err != nil { // the peer may be cut off, so use the state that it has
+			st = replica.SealState(c.replica.View())
+		}
+		if err := c.mayDrop(ctx, st, func(id string) bool { return id == c.cfg.ID }); err != nil {
+			return done, err
+		}
+	}
+	if err := mark(filepath.Join(c.cfg.Dir, markName), on); err != nil {
+		c.log.Error("the mark of a sealed peer could not be changed", "error", err)
+		return done, secret.Errorf(secret.CodeUnavailable, "the peer's disk did not take the mark that it is sealed, or is not any more; look at its log")
+	}
+	c.peerSealed.Store(on)
+	if on {
+		c.drop()
+	}
+	c.log.Info("an operator changed the seal of this peer", "sealed", on)
+	c.Wake()
+	return done, nil
+}
+
+// mark durably creates or removes an empty file.
+func mark(name string, there bool) error {
+	if there {
+		return durable.Replace(name, nil)
+	}
+	return durable.Remove(name)
+}
+
+// findMark checks at the start whether this peer was sealed. An unreadable mark is an error, so the
+// peer does not start.
+func (c *Custody) findMark() error {
+	switch _, err := os.Lstat(filepath.Join(c.cfg.Dir, markName)); {
+	case err == nil:
+		c.peerSealed.Store(true)
+	case !errors.Is(err, os.ErrNotExist):
+		return fmt.Errorf("whether an operator sealed this peer cannot be known: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,30 @@
+package node_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+)
+
+// All peers compare their states. Each one raises an alarm when another peer's state differs.
+func TestAlarmForAnotherState(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{})
+	c.Node(2).SayOtherState()
+	cl := c.Client(nodetest.Role("operator"))
+	nodetest.Eventually(t, "an alarm at both others", func() error {
+		status, err := cl.Status(ctx)
+		if err != nil {
+			return err
+		}
+		for _, p := range status.Peers[:2] {
+			if !slices.ContainsFunc(p.Alarms, func(a client.Alarm) bool { return a.Kind == "state-differs" }) {
+				return fmt.Errorf("%s has %+v", p.ID, p.Alarms)
+			}
+		}
+		return nil
+	})
+}

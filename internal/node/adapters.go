@@ -1,0 +1,154 @@
+package node
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// machine adapts the state machine to the interface of the cluster.
+type machine struct{ *fsm.Machine }
+
+func (m machine) Snapshot() (cluster.Snapshot, error) { return viewSnapshot{m.View()}, nil }
+
+type viewSnapshot struct{ view *fsm.View }
+
+func (s viewSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
+
+// security authenticates the connections between peers. The id of a peer is the last segment of
+// its SPIFFE id, /spike/nexus/<id>.
+type security struct {
+	source  *identity.Source
+	domains []string
+}
+
+// openIdentity waits for the identity of the peer that cfg describes.
+func openIdentity(ctx context.Context, cfg Config, impatient bool, timeout time.Duration, log *slog.Logger) (s security, err error) {
+	domains, err := cfg.Domains()
+	if err != nil {
+		return s, err
+	}
+	s.domains = domains.Nexus
+	s.source, err = identity.Open(ctx, identity.Options{Socket: cfg.EndpointSocket, Timeout: timeout, Impatient: impatient, Logger: log, Own: func(id spiffeid.ID) bool {
+		name, err := s.name(id)
+		return err == nil && name == cfg.ID
+	}})
+	if err != nil {
+		err = fmt.Errorf("peer %q must be /spike/nexus/%s of trust domain %s: %w", cfg.ID, cfg.ID, strings.Join(s.domains, " or "), err)
+	}
+	return s, err
+}
+
+func (s security) Server() *tls.Config {
+	return identity.TLS13(s.source.Server(func(id spiffeid.ID) error {
+		_, err := s.name(id)
+		return err
+	}))
+}
+
+func (s security) Client(want string) *tls.Config {
+	return identity.TLS13(s.source.Client(func(id spiffeid.ID) error {
+		name, err := s.name(id)
+		if err == nil && name != want {
+			err = fmt.Errorf("this is the peer %q, not %q", name, want)
+		}
+		return err
+	}))
+}
+
+func (s security) Changed() <-chan struct{} { return s.source.Changed() }
+
+func (s security) Peer(state tls.ConnectionState) (string, error) {
+	id, err := identity.PeerID(state)
+	if err != nil {
+		return "", err
+	}
+	return s.name(id)
+}
+
+func (s security) name(id spiffeid.ID) (string, error) {
+	for _, d := range s.domains {
+		if id.TrustDomain().Name() == d {
+			if name, ok := strings.CutPrefix(id.Path(), "/spike/nexus/"); ok && name != "" && !strings.Contains(name, "/") {
+				return name, nil
+			}
+		}
+	}
+	return "", errors.New("it is not a Nexus peer, /spike/nexus/<id> of a configured trust domain")
+}
+
+// replicated is the cluster in the form that the services need: a log, and calls to other
+// peers. Its errors have the codes of package secret.
+type replicated struct{ *cluster.Node }
+
+func (r replicated) Propose(ctx context.Context, command []byte) ([]byte, error) {
+	result, err := r.Node.Propose(ctx, command)
+	return result.Data, logError(err)
+}
+
+func (r replicated) WaitRead(ctx context.Context) (uint64, error) {
+	index, err := r.Node.WaitRead(ctx)
+	if err != nil && secret.CodeOf(logError(err)) == secret.CodeUnknown {
+		err = fmt.Errorf("%w: %w", cluster.ErrNotReady, err) // a read has no unknown outcome
+	}
+	return index, logError(err)
+}
+
+func (r replicated) Leads() bool { return r.Status().State == cluster.Leads }
+
+func (r replicated) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
+	list, through, err := r.Node.Entries(after, maxBytes)
+	if errors.Is(err, cluster.ErrCompacted) {
+		err = snapshot.ErrCompacted
+	}
+	entries := make([]snapshot.LogEntry, len(list))
+	for i, e := range list {
+		entries[i] = snapshot.LogEntry{Index: e.Index, Term: e.Term, Data: e.Data}
+	}
+	return entries, through, err
+}
+
+func (r replicated) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
+	if to == rpc.Leader {
+		to = cluster.Leader
+	}
+	answer, err := r.Node.Call(ctx, to, kind, payload)
+	if errors.Is(err, cluster.ErrUnknownPeer) {
+		return nil, memberError(to, err)
+	}
+	return answer, logError(err)
+}
+
+func (r replicated) Handle(kind string, h func(context.Context, []byte) ([]byte, error)) {
+	r.Node.Handle(kind, func(ctx context.Context, _ string, payload []byte) ([]byte, error) { return h(ctx, payload) })
+}
+
+func logError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, cluster.ErrUnknownOutcome):
+		return &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: err}
+	case errors.Is(err, cluster.ErrTooLarge):
+		return &secret.Error{Code: secret.CodeTooLarge, Message: "the change is larger than the cluster's log takes", Cause: err}
+	case errors.Is(err, cluster.ErrOverloaded):
+		return &secret.Error{Code: secret.CodeOverloaded, Message: "the cluster is overloaded; try again later", Cause: err}
+	case errors.Is(err, cluster.ErrNoLeader), errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
+		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster has no leader that this peer can reach; try again", Cause: err}
+	}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer cannot serve now; try again or ask another", Cause: err}
+}

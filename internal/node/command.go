@@ -1,0 +1,108 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"runtime/debug"
+	"time"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/urfave/cli/v2"
+
+	"github.com/spike-ha/spike-ha/internal/daemon/logs"
+	"github.com/spike-ha/spike-ha/internal/daemon/systemd"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/seal"
+)
+
+// stopWithin is the longest time for a graceful stop after the peer is drained.
+const stopWithin = 15 * time.Second
+
+// App returns the nexus program. It reads the settings into a Config, and runs the peer until
+// its context ends.
+func App(stderr io.Writer) *cli.App {
+	return &cli.App{
+		Name:    "nexus",
+		Usage:   "one peer of a SPIKE HA secrets cluster",
+		Version: version.Release,
+		Description: fmt.Sprintf("Exit statuses: 0 stopped as asked; %d wrong settings, or it cannot go on (the last line says why);\n"+
+			"%d its data is damaged, another's, or of a newer version: starting it again does not help;\n"+
+			"%d start it again: Raft made no progress (after a minute of running it does that itself), or the disk hung.", ExitFailed, ExitData, ExitRestart),
+		HideHelpCommand: true,
+		Flags:           Flags(),
+		ErrWriter:       stderr,
+		ExitErrHandler:  func(*cli.Context, error) {}, // main handles the error
+		Action: func(c *cli.Context) error {
+			var cfg Config
+			if err := readInto(&cfg)(c); err != nil {
+				return err
+			}
+			return Run(c.Context, cfg, stderr)
+		},
+	}
+}
+
+// readInto returns an action that reads the command line into cfg.
+func readInto(cfg *Config) cli.ActionFunc {
+	return func(c *cli.Context) (err error) {
+		if c.NArg() > 0 {
+			return fmt.Errorf("unexpected argument %q; every setting is a flag", c.Args().First())
+		}
+		*cfg, err = FromCLI(c)
+		cfg.MemoryLimit = memoryLimit(cfg.Development)
+		return err
+	}
+}
+
+// Run runs a peer until ctx ends, or until the peer cannot continue. It returns nil if ctx
+// ended and the stop succeeded.
+func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
+	log, err := logs.New(stderr, cfg.LogLevel)
+	if err != nil {
+		return err
+	}
+	for _, pair := range mistyped(os.Environ()) {
+		log.Warn("this environment variable is no setting: is it mistyped?", "variable", pair[0], "setting", pair[1])
+	}
+	if os.Getenv("GOGC") == "" {
+		// The state stays on the heap for the life of the process. A lower GC target saves a
+		// quarter of the memory, and costs a few percent of speed.
+		debug.SetGCPercent(50)
+	}
+	if _, err := memlimit.Set(); err != nil { // 90 % of the cgroup's limit, unless GOMEMLIMIT is set
+		log.Debug("the garbage collector does not know the memory limit", "error", err)
+	}
+	if err := seal.ProtectProcess(); err != nil {
+		log.Warn("keys in memory are less protected than they could be", "error", err)
+	}
+	n, err := Start(ctx, cfg, log)
+	switch {
+	case err != nil && ctx.Err() != nil:
+		log.Info("stopped as asked, before the peer was up", "error", err)
+		return nil
+	case err != nil:
+		return err
+	}
+	go systemd.Attend(ctx, n.live, n.readyText)
+	select {
+	case <-ctx.Done():
+	case <-n.Done():
+		err = fmt.Errorf("this peer cannot go on: %w", n.Err())
+	}
+	if err == nil {
+		n.Retire(context.WithoutCancel(ctx))
+	}
+	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopWithin)
+	defer cancel()
+	stopped := make(chan error, 1)
+	go func() { stopped <- n.Stop(stop) }()
+	select {
+	case stopErr := <-stopped:
+		return errors.Join(err, stopErr)
+	case <-time.After(2 * stopWithin): // a wait for the disk ignores contexts
+		return errors.Join(err, errors.New("this peer did not stop in time and is abandoned; does its disk hang?"))
+	}
+}

@@ -1,0 +1,146 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/keymanager"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// HandTo transfers leadership to the peer id.
+func (n *Node) HandTo(ctx context.Context, id string) error {
+	return n.cluster.TransferLeadership(ctx, id)
+}
+
+// Watches returns the number of running watches at this peer.
+func (n *Node) Watches() int { return n.api.Watches() }
+
+// ProposeNewer proposes a command of a level that no peer supports. Each peer that applies it
+// stops. ProposeNewer returns no result.
+func (n *Node) ProposeNewer(ctx context.Context) {
+	_, _ = n.replica.Command(ctx, &fsmpb.Command{Level: 1 << 20})
+}
+
+var Readiness = readiness
+
+const ReadyLag = readyLag
+
+// Damaged returns the number of records that this peer could not decrypt since it opened its
+// store.
+func (n *Node) Damaged() int { return n.store.Damaged() }
+
+// RotateByAge rotates the keys that are too old at a given time.
+func (n *Node) RotateByAge(now time.Time) error { return n.custody.RotateByAge(now) }
+
+// KeysLag calls report if this peer is unsealed when an entry is published, but does not use
+// the data key of that entry's state.
+func (n *Node) KeysLag(report func()) { n.machine.Observe(keysLag{n, report}) }
+
+type keysLag struct {
+	n      *Node
+	report func()
+}
+
+func (k keysLag) Changed(d fsm.Delta) {
+	for _, e := range d.View.Seal().Epochs {
+		if id, err := k.n.seal.Epoch(seal.Data); e.Purpose == string(seal.Data) && err == nil && !k.n.store.Sealed() && !bytes.Equal(id, e.Id) {
+			k.report()
+		}
+	}
+}
+
+// RotateInherited rotates the keys that a rekey has left, as if they had been there since the
+// given time.
+func (n *Node) RotateInherited(since time.Time) error {
+	return n.custody.RotateInherited(&keymanager.Wait{Since: since})
+}
+
+// Applied returns the index that this peer has applied.
+func (n *Node) Applied() uint64 { return n.machine.View().Index() }
+
+// Hashes returns the hashes of a state that has every acknowledged write. A follower may apply a
+// write only after its client has the answer.
+func (n *Node) Hashes(ctx context.Context) (all, data [32]byte, err error) {
+	if _, err := n.replica.WaitRead(ctx); err != nil {
+		return all, data, err
+	}
+	data, all = n.machine.View().Hashes()
+	return all, data, nil
+}
+
+// LateKeys delivers keys like an unsealing that began before this peer was sealed individually.
+func (n *Node) LateKeys(ctx context.Context) error {
+	var keepers []seal.Keeper
+	for _, k := range n.keepers {
+		keepers = append(keepers, k)
+	}
+	_, err := n.seal.Unseal(ctx, replica.SealState(n.machine.View()), keepers)
+	return err
+}
+
+// HasKeys reports whether this peer has keys.
+func (n *Node) HasKeys() bool { return !n.seal.Sealed() }
+
+// Poke makes this peer check whether it should have keys.
+func (n *Node) Poke() { n.custody.Wake() }
+
+// PlanRestore and RestoreLive do what a superuser can request. progress runs in this process,
+// and the restore waits while it does.
+func (n *Node) PlanRestore(ctx context.Context, target client.RestoreArchiveRequest) (client.RestorePlan, error) {
+	return n.backup.Restore(ctx, target, func(client.RestoreLine) {})
+}
+
+func (n *Node) RestoreLive(ctx context.Context, code string, progress func(client.RestoreLine)) (client.RestorePlan, error) {
+	return n.backup.Restore(ctx, client.RestoreArchiveRequest{Confirm: code}, progress)
+}
+
+// Staged describes the staging area of this peer's state.
+func (n *Node) Staged() (fsm.Staged, bool) { return n.machine.View().Staged() }
+
+// ClearStale makes this peer check the staging area, as if at these times.
+func (n *Node) ClearStale(times ...time.Time) error {
+	var s backup.Staging
+	for _, now := range times {
+		if err := n.backup.Tidy(&s, now); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Stage opens a staging area, like another restore.
+func (n *Node) Stage(ctx context.Context, id byte) error {
+	result, err := n.replica.Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: fsm.New(fsm.Options{}).View().BeginRestore([16]byte{id}, [16]byte{id})}})
+	if err == nil && result.Code != fsmpb.Code_OK {
+		err = errors.New(result.Reason)
+	}
+	return err
+}
+
+// Cipher returns what makes archived objects of the cluster.
+func (n *Node) Cipher() snapshot.Cipher { return backup.Cipher(n.seal) }
+
+// SayOtherState makes this peer tell the others that its state differs from theirs.
+func (n *Node) SayOtherState() {
+	rpc.Serve(replicated{n.cluster}, "accord.newest", func(context.Context, struct{}) (map[string]any, error) {
+		return map[string]any{"index": n.machine.View().Index(), "hash": fmt.Sprintf("%064d", 1)}, nil
+	})
+}
+
+// LateShare delivers a recovery share that was sent to this peer while it was the leader.
+func (n *Node) LateShare(ctx context.Context, share client.RestoreRequest) error {
+	_, err := rpc.Ask[client.RestoreRequest, client.RestoreAnswer](ctx, replicated{n.cluster},
+		n.cfg.ID, "custody.share", share)
+	return err
+}

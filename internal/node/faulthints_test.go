@@ -1,0 +1,104 @@
+package node_test
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/spike-ha/spike-ha/cli"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
+)
+
+// wantMatch returns the match of pattern in output, and its groups.
+func wantMatch(t *testing.T, output, pattern string) []string {
+	t.Helper()
+	m := regexp.MustCompile(pattern).FindStringSubmatch(output)
+	if m == nil {
+		t.Fatalf("no match of %q in: %s", pattern, output)
+	}
+	return m
+}
+
+// A closed audit file has lost its end, so the peer cannot archive it.
+func TestHintAboutACutAuditFile(t *testing.T) {
+	t.Parallel()
+	archive := "file://" + t.TempDir()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.AuditFileBytes = 4 << 10 }})
+	fillAudit(t, c, 0)
+	c.Stop(0)
+	file := closedFiles(t, c, 0)[0]
+	info, err := os.Stat(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Truncate(file, info.Size()-10); err != nil {
+		t.Fatal(err)
+	}
+	c.Configure(0, func(cfg *node.Config) { cfg.Archive = archive })
+	c.Start(0)
+	advice := awaitLine(t, c, "which records are in this file", "status")
+	command := wantMatch(t, advice, `'spikectl ([^']+) DIRECTORY'`)[1]
+	output, status := trySpikectl(c, append(strings.Fields(command), filepath.Dir(file))...)
+	if status == cli.ExitOK {
+		t.Errorf("the damaged log passes: %s", output)
+	}
+	wantMatch(t, output, "FOUND .*"+filepath.Base(file))
+}
+
+// The store refuses the log during a live restore. The status shows the store's answer.
+func TestHintAboutAnArchiveBehind(t *testing.T) {
+	t.Parallel()
+	server := s3server.Start(t)
+	server.Bucket(t, "behind")
+	proxy := server.Proxy(t, 1)
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = proxy.URL("behind") }})
+	super := c.Client(nodetest.Role("superuser"))
+	rotate(t, super, "audit-path") // succeeds once the level has risen
+	saved(t, super, 1)
+	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
+	put(t, super, "kept", "value")
+	plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	if reason(err) != "archive_behind" {
+		t.Fatalf("the restore ends with %v", err)
+	}
+	wantMatch(t, follow(t, c, err.Error(), "status"), "Archive .*FAILING: .*AccessDenied")
+	wantSecret(t, c, 0)
+}
+
+// A peer restores nothing from a store that ignores conditions. The probe shows that fault.
+func TestHintAboutIgnoredConditions(t *testing.T) {
+	t.Parallel()
+	server := s3server.Start(t)
+	direct, proxy := server.Bucket(t, "ignorant"), server.Proxy(t, 1)
+	proxy.IgnoreConditions(t)
+	address := proxy.URL("ignorant")
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = direct }})
+	saved(t, c.Client(nodetest.Role("superuser")), 1)
+	c.Stop(0)
+	moveAside(t, c.DataDir(0))
+	c.Configure(0, func(cfg *node.Config) { cfg.Archive, cfg.RestoreLatest = address, true })
+	c.Start(0)
+	advice := awaitLine(t, c, "cannot say who was first", "status")
+	wantMatch(t, follow(t, c, advice, "snapshot probe", "URL", address), `refuses a second object of a name +no\n`)
+}
+
+// A value does not decrypt. As the hint says, the status counts a damaged name, but not that value.
+func TestHintAboutADamagedRecord(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	for _, part := range []replica.Kind{replica.KindName, replica.KindValue} {
+		nodetest.Eventually(t, "a damaged record", func() error { return c.Node(0).PutDamaged(ctx, "bad/"+string(part), part) })
+	}
+	advice := awaitLine(t, c, "could not be decrypted", "secret", "get", "bad/value")
+	wantMatch(t, follow(t, c, advice, "status"), "nexus-1 cannot decrypt 1 record\n")
+}

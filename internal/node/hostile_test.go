@@ -1,0 +1,108 @@
+package node_test
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// outsider is the Cipher of a writer to the bucket that has none of the cluster's keys.
+type outsider struct{}
+
+type plain struct{ io.Writer }
+
+func (plain) Close() error { return nil }
+
+func (outsider) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) { return plain{w}, nil }
+func (outsider) Open(r io.Reader, _ []byte) io.Reader               { return r }
+func (outsider) IsTag(string, []byte) (bool, error)                 { return true, nil }
+func (outsider) Tag(string) ([]byte, error) {
+	b := make([]byte, 32)
+	_, err := rand.Read(b)
+	return b, err
+}
+
+// An outsider that may only add objects plants a snapshot far ahead, the next segments, and the
+// oldest keyring as the newest. The next leader still ships and raises an alarm, and the archive restores
+// everything with the current shares.
+func TestHostileWriterInTheArchive(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
+	a := archiveOf(t, dir)
+	super := c.Client(nodetest.Role("superuser"))
+	put(t, super, "a/1", "before")
+	shipped(t, c, a)
+	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
+	shares := recovered(t, c)
+	shipped(t, c, a)
+
+	list, err := a.List(ctx, [16]byte{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	rings, err := snapshot.Keyrings(list)
+	if err != nil || len(rings) < 2 {
+		t.Fatalf("%d keyrings, %v", len(rings), err)
+	}
+	_, oldest, err := a.ReadKeyring(ctx, rings[len(rings)-1])
+	if err != nil {
+		t.Fatal(err)
+	}
+	next := c.Node(0).Applied() + 1
+	h := snapshot.Header{Cluster: rings[0].Cluster, Incarnation: rings[0].Incarnation, Last: 1 << 60, Term: 99, Level: 1, Peer: "nexus-1", Created: time.Now()}
+	_, err1 := a.PutKeyring(ctx, h, outsider{}, oldest)
+	_, _, err2 := a.PutSnapshot(ctx, h, outsider{}, func(w io.Writer) error { _, err := w.Write([]byte("x")); return err }, nil)
+	err3 := error(nil)
+	for i := range uint64(50) {
+		h.First, h.Last = next+i, next+i+20
+		_, err := a.PutSegment(ctx, h, outsider{}, nil, nil)
+		err3 = errors.Join(err3, err)
+	}
+	if err := errors.Join(err1, err2, err3); err != nil {
+		t.Fatal(err)
+	}
+
+	leader := c.Leader()
+	c.Stop(leader)
+	others := c.Client(nodetest.Role("superuser"), (leader+1)%3, (leader+2)%3)
+	for i := range 5 {
+		put(t, others, fmt.Sprint("a/", i), "after")
+	}
+	nodetest.Eventually(t, "the next leader ships on, and says what it ignores", func() error {
+		status, err := others.Status(ctx)
+		if err != nil {
+			return err
+		}
+		for _, p := range status.Peers {
+			if p.Archive == nil || !p.Archive.Active {
+				continue
+			}
+			alarm := ""
+			for _, x := range p.Alarms {
+				if x.Kind == backup.AlarmForeign {
+					alarm = x.Detail
+				}
+			}
+			if p.Archive.Shipped < p.AppliedIndex || !strings.Contains(alarm, "52 with a name that this cluster did not give") {
+				return fmt.Errorf("shipped %d of %d, alarm %q", p.Archive.Shipped, p.AppliedIndex, alarm)
+			}
+			return nil
+		}
+		return errors.New("no peer ships")
+	})
+	report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: []client.RestoreRequest{shares[0], shares[1]}})
+	if err != nil || report.Secrets != 5 || !strings.Contains(report.Ignored, "52 with") || time.Since(report.Newest) > time.Hour {
+		t.Errorf("%+v, %v", report, err)
+	}
+}

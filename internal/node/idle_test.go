@@ -1,0 +1,35 @@
+package node_test
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+)
+
+// A client is idle while other clients write more changes than the retry window holds. Its next
+// write still succeeds at once.
+func TestIdleClientBesideBusyOnes(t *testing.T) {
+	t.Parallel()
+	const window = 8
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, c *node.Config) { c.RetryWindow = window }})
+	idle, busy := c.Client("/spike/pilot/role/superuser"), c.Client("/spike/pilot/role/superuser")
+	value := map[string]string{"v": "x"}
+	if _, err := idle.List(t.Context(), client.ListRequest{}); err != nil { // gives the client the index for its next write id
+		t.Fatal(err)
+	}
+	for i := range 2 * window {
+		if _, err := busy.Put(t.Context(), fmt.Sprintf("busy/%d", i), value, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	limit, cancel := context.WithTimeout(t.Context(), 20*time.Second) // a busy machine takes a second; retries until the timeout would take all of it
+	defer cancel()
+	if _, err := idle.Put(limit, "idle", value, nil); err != nil {
+		t.Fatal(err)
+	}
+}

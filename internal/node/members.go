@@ -1,0 +1,154 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// members changes the membership through the leader. It implements admin.Members.
+type members struct{ n *Node }
+
+func (m members) Add(ctx context.Context, q client.AddMemberRequest) error {
+	return memberError(q.ID, m.n.cluster.AddLearner(ctx, q.ID, q.Address))
+}
+
+func (m members) Promote(ctx context.Context, q client.MemberRequest) error {
+	if err := m.n.custody.MayVote(q.ID); err != nil {
+		return err
+	}
+	return memberError(q.ID, m.n.cluster.Promote(ctx, q.ID))
+}
+
+func (m members) Demote(ctx context.Context, q client.MemberRequest) error {
+	return memberError(q.ID, m.n.cluster.Demote(ctx, q.ID))
+}
+
+// Remove removes a member. Without Force it refuses to remove the last peer with keys, because
+// a removed peer drops them.
+func (m members) Remove(ctx context.Context, q client.MemberRequest) error {
+	remove := func(ctx context.Context) error { return memberError(q.ID, m.n.cluster.Remove(ctx, q.ID)) }
+	if q.Force {
+		return remove(ctx)
+	}
+	return m.n.custody.Remove(ctx, q.ID, remove)
+}
+
+func (m members) Transfer(ctx context.Context, q client.MemberRequest) error {
+	c := m.n.cluster
+	err := c.Transfer(ctx, q.ID)
+	if errors.Is(err, cluster.ErrUnknownPeer) && slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
+		return &secret.Error{Code: secret.CodeNotFound, Message: q.ID + " has no vote", Cause: err}
+	}
+	return memberError(q.ID, err)
+}
+
+func (m members) Drain(ctx context.Context, q client.MemberRequest) error {
+	return m.n.drainPeer(ctx, q.ID, true)
+}
+
+func (m members) Undrain(ctx context.Context, q client.MemberRequest) error {
+	return m.n.drainPeer(ctx, q.ID, false)
+}
+
+// removeDead removes a member that was silent for too long. In the audit log, the reason is the
+// setting dead-peer-after.
+func (n *Node) removeDead(ctx context.Context, id string, silent time.Duration) error {
+	return n.bySetting(ctx, "dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
+		func() error { return members{n}.Remove(ctx, client.MemberRequest{ID: id}) })
+}
+
+// takeIn adds a learner, or promotes it if address is empty, because of a setting.
+func (n *Node) takeIn(ctx context.Context, setting, id, address string) error {
+	if address == "" {
+		return n.bySetting(ctx, setting, "cluster.members.promote", "member "+id, func() error { return members{n}.Promote(ctx, client.MemberRequest{ID: id}) })
+	}
+	return n.bySetting(ctx, setting, "cluster.members.add", "member "+id, func() error { return members{n}.Add(ctx, client.AddMemberRequest{ID: id, Address: address}) })
+}
+
+// bySetting changes the members because of a setting, and records that in the audit log.
+func (n *Node) bySetting(ctx context.Context, setting, op, detail string, change func() error) error {
+	select {
+	case <-n.up:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	return n.store.OfOwnAccord(setting, op, "setting "+setting, detail, change)
+}
+
+// membersChange is a committed change of the members.
+type membersChange struct {
+	index   uint64
+	members []cluster.Member
+}
+
+// membersChanged queues a change for the audit log. Raft calls it, and must not wait for a disk.
+func (n *Node) membersChanged(index uint64, members []cluster.Member) {
+	select {
+	case n.memberChanges <- membersChange{index, members}:
+	default:
+		n.log.Error("a change of the members is not in this peer's audit log: too many are waiting", "index", index)
+	}
+}
+
+// runMemberRecords records each committed change of the members. The record of a request lies only at the
+// peer that was asked. These records lie at every peer, and also show a change that no request explains.
+func (n *Node) runMemberRecords() {
+	for {
+		select {
+		case <-n.ctx.Done():
+			return
+		case change := <-n.memberChanges:
+			var list []string
+			for _, m := range change.members {
+				text := m.ID + "=" + m.Address
+				if !m.Voter {
+					text += " (learner)"
+				}
+				list = append(list, text)
+			}
+			_ = n.store.Observed("cluster.members.changed", strings.Join(list, ", "), change.index) // it logs a failure
+		}
+	}
+}
+
+// refusals maps errors of the cluster to the reasons that clients receive.
+var refusals = []struct {
+	err    error
+	reason string
+}{
+	{cluster.ErrNotCaughtUp, client.ReasonNotCaughtUp},
+	{cluster.ErrQuorumAtRisk, "quorum_at_risk"},
+	{cluster.ErrChangeUnderWay, client.ReasonChangeUnderWay},
+	{cluster.ErrMember, "member_exists"},
+	{cluster.ErrSilentPeer, "peer_silent"},
+	{cluster.ErrForeignData, "foreign_data"},
+}
+
+// memberError returns the error for a change of the members. A change that the cluster refuses
+// in its current state is a conflict, which clients do not retry automatically. All other errors are
+// those of any entry of the log.
+func memberError(id string, err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, cluster.ErrUnknownOutcome):
+		return &secret.Error{Code: secret.CodeUnknown, Subject: "members", Message: "the outcome is unknown: the members may or may not have been changed; look at 'spikectl cluster members'", Cause: err}
+	case errors.Is(err, cluster.ErrInvalidChange):
+		return &secret.Error{Code: secret.CodeInvalid, Subject: "members", Message: err.Error(), Cause: err}
+	case errors.Is(err, cluster.ErrUnknownPeer):
+		return &secret.Error{Code: secret.CodeNotFound, Message: "there is no member " + id, Cause: err}
+	}
+	for _, refusal := range refusals {
+		if errors.Is(err, refusal.err) {
+			return &secret.Error{Code: secret.CodeConflict, Subject: "members", Message: err.Error(), Reason: refusal.reason, Cause: err}
+		}
+	}
+	return logError(err)
+}

@@ -1,0 +1,88 @@
+package node_test
+
+import (
+	"errors"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+)
+
+// All peers lost their disks and started as a new, empty cluster, while the Keepers still run.
+// The status reports the cluster in the archive and how to restore it. A bootstrap does not end
+// that alarm. The advice in the status restores everything.
+func TestLostDisksAreNotANewCluster(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	c := shipping(t, dir)
+	put(t, c.Client(nodetest.Role("superuser")), "a/b", "x")
+	shipped(t, c, archiveOf(t, dir))
+	for i := range 3 {
+		c.Stop(i)
+		if err := os.RemoveAll(c.DataDir(i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	startAll(c)
+
+	boot := c.Client("/spike/bootstrap")
+	var hint string
+	nodetest.Eventually(t, "the status says what the archive holds", func() error {
+		status, err := boot.Status(ctx)
+		if err != nil {
+			return err
+		}
+		for _, a := range status.Alarms {
+			if a.Kind == "cluster-in-archive" {
+				hint = a.Detail
+				return nil
+			}
+		}
+		return errors.New("it does not")
+	})
+	for _, words := range []string{"do not bootstrap", "leave the Keepers running", "start each peer with --restore-latest and a new, empty --data-dir"} {
+		if !strings.Contains(hint, words) {
+			t.Errorf("not %q, but: %s", words, hint)
+		}
+	}
+	if err := boot.Init(ctx, client.InitRequest{}); reason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
+		t.Error("a new cluster took the place of the one that was lost:", err)
+	}
+	// Even --new-cluster does not overwrite the shares of the Keepers, which are the only keys.
+	c.StopKeeper(0)
+	c.StartKeeper(0)
+	if err := c.Client("/spike/bootstrap", 0).Init(ctx, client.InitRequest{NewCluster: true}); err == nil || !strings.Contains(err.Error(), "leave it running") || strings.Contains(err.Error(), "restart") {
+		t.Error("the Keepers took shares of a new cluster, or are to be restarted:", err)
+	}
+
+	for i := range 3 {
+		c.Stop(i)
+		c.Configure(i, func(cfg *node.Config) { cfg.RestoreLatest, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new") })
+	}
+	startAll(c)
+	whole(t, c)
+	if v := get(t, c.Client(nodetest.Role("superuser")), "a/b"); v != "x" {
+		t.Errorf("read %q", v)
+	}
+}
+
+// An archive that accepts connections but never answers does not stop the bootstrap of a new
+// cluster.
+func TestSilentArchiveStopsNoBootstrap(t *testing.T) {
+	t.Parallel()
+	silent := nodetest.Listen(t, "127.0.0.1:0")
+	defer silent.Close()
+	credentials := filepath.Join(t.TempDir(), "credentials")
+	if err := os.WriteFile(credentials, []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
+		cfg.Archive = "s3://bucket?" + url.Values{"endpoint": {"https://" + silent.Addr().String()}, "region": {"x"}, "credentials": {credentials}}.Encode()
+	}})
+	c.Bootstrap()
+}

@@ -1,0 +1,157 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/durable"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
+)
+
+// These functions work on the data directory of a stopped peer, or create one. Each change is
+// recorded in that peer's audit log, as intent and outcome.
+
+func raftDir(dataDir string) string { return filepath.Join(dataDir, "raft") }
+
+// Recovery holds the arguments of Recover.
+type Recovery struct {
+	DataDir, AuditDir string           // as in Config
+	Address           string           // new host:port of this peer for other peers
+	Others            []cluster.Report // reports of the other survivors; without Force, none may be newer
+	Who               string           // name of the operator for the audit log
+	Force, DryRun     bool
+	Mistaken          bool // see cluster.Recovery
+	Logger            *slog.Logger
+}
+
+// Inspect returns a report on a stopped peer's data directory.
+func Inspect(ctx context.Context, dataDir string) (cluster.Report, error) {
+	return cluster.InspectData(ctx, raftDir(dataDir))
+}
+
+// Recover turns the stopped peer into a cluster of its own: see cluster.Recover.
+func Recover(ctx context.Context, r Recovery) (before cluster.Report, incarnation uint64, err error) {
+	if before, err = Inspect(ctx, r.DataDir); err != nil {
+		return before, 0, err
+	}
+	do := func(dry bool) error {
+		before, incarnation, err = cluster.Recover(ctx, cluster.Recovery{Dir: raftDir(r.DataDir), Address: r.Address, Others: r.Others,
+			StateMachine: machine{fsm.New(fsm.Options{})}, Logger: r.Logger, Force: r.Force, Mistaken: r.Mistaken, DryRun: dry})
+		return err
+	}
+	if err := do(true); err != nil || r.DryRun {
+		return before, incarnation, err
+	}
+	dir, err := auditOf(r.DataDir, r.AuditDir)
+	if err != nil {
+		return before, 0, err
+	}
+	record := audit.Record{Op: "cluster.recover", By: "the data directory", Caller: r.Who, Index: before.LastIndex,
+		Detail: fmt.Sprintf("from incarnation %d, entry %d of term %d, force %t", before.Incarnation, before.LastIndex, before.LastTerm, r.Force)}
+	err = onRecord(dir, before.ID, record, func() (string, error) {
+		err := do(false)
+		return fmt.Sprintf("incarnation %d", incarnation), err
+	})
+	return before, incarnation, errors.Join(err, giveBack(r.DataDir), giveBack(dir))
+}
+
+// giveBack gives all files in dir to the owner of dir. Root may work on the data of a service that runs as
+// another user, and that user must be able to read the new files.
+func giveBack(dir string) error {
+	info, err := os.Stat(dir)
+	if err != nil || os.Geteuid() != 0 {
+		return err
+	}
+	owner, ok := info.Sys().(*syscall.Stat_t)
+	if !ok {
+		return nil
+	}
+	return filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		return os.Lchown(path, int(owner.Uid), int(owner.Gid))
+	})
+}
+
+// auditOf returns the directory of a stopped peer's audit log, which must exist.
+func auditOf(dataDir, auditDir string) (string, error) {
+	dir := (&Config{DataDir: dataDir, AuditDir: auditDir}).auditDir()
+	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
+		return "", fmt.Errorf("there is no audit log in %s, and nothing is done off the record: name its directory", dir)
+	}
+	return dir, nil
+}
+
+// Restoring holds the arguments of Restore.
+type Restoring struct {
+	backup.Reading
+	DataDir, AuditDir string // as in Config; DataDir may hold only the audit log
+	ID, Address       string // id of the peer, and its host:port for other peers
+	Who               string // name of the operator for the audit log
+	// Rehearsal makes a cluster that never writes to an archive, whatever its peers are configured with.
+	Rehearsal bool
+	// Agree, if set, is called after the archive was verified and before anything is written. Its error
+	// ends Restore.
+	Agree func(backup.Report) error
+}
+
+// Restore creates a data directory from an archive, after it has verified the archive. The
+// directory is that of the only peer of a new cluster, with the same id and a higher
+// incarnation.
+//
+// The peer starts sealed. 'spikectl operator restore' opens it with the shares of the archived
+// cluster. Other peers then join it.
+func Restore(ctx context.Context, r Restoring) (report backup.Report, incarnation uint64, err error) {
+	report, seeding, err := r.Seeding(ctx)
+	if err == nil && r.Agree != nil {
+		err = r.Agree(report)
+	}
+	if err != nil {
+		return report, 0, err
+	}
+	incarnation = seeding.Incarnation + rand.Uint64N(1<<20)
+	if r.Rehearsal {
+		incarnation = rehearsal.Of(incarnation)
+	}
+	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address, incarnation, r.Logger
+	if err := durable.MkdirAll(r.DataDir); err != nil {
+		return report, 0, err
+	}
+	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d", report.Cluster, report.Incarnation, incarnation)
+	record := audit.Record{Op: "snapshot.restore", By: "recovery shares", Caller: r.Who, Index: seeding.StateIndex, Detail: detail}
+	auditDir := (&Config{DataDir: r.DataDir, AuditDir: r.AuditDir}).auditDir()
+	err = onRecord(auditDir, r.ID, record, func() (string, error) { return detail, cluster.Seed(ctx, seeding) })
+	return report, incarnation, errors.Join(err, giveBack(r.DataDir), giveBack(auditDir))
+}
+
+// onRecord runs do, which changes the data of a peer. It records the intent before, and the
+// outcome after, in the audit log in dir. do returns the details of the outcome.
+func onRecord(dir, peer string, record audit.Record, do func() (string, error)) (err error) {
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, FileBytes: Default().AuditFileBytes})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, log.Close()) }()
+	record.Phase, record.Decision = audit.PhaseIntent, audit.Allow
+	if err := log.Append(record, true); err != nil {
+		return err
+	}
+	detail, failed := do()
+	record.Phase, record.Result, record.Detail = audit.PhaseOutcome, "ok", detail
+	if failed != nil {
+		record.Decision, record.Result = audit.Refuse, "interrupted"
+	}
+	return errors.Join(failed, log.Append(record, true))
+}

@@ -1,0 +1,261 @@
+package node_test
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
+	"github.com/spike-ha/spike-ha/secret"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// archiving starts a cluster that ships into a directory, at the newest format level.
+func archiving(t *testing.T) (*nodetest.Cluster, *snapshot.Archive, *client.Client) {
+	t.Helper()
+	dir := t.TempDir()
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
+	}})
+	super := c.Client(nodetest.Role("superuser"))
+	rotate(t, super, "audit-path") // succeeds once the level has risen
+	return c, archiveOf(t, dir), super
+}
+
+// dataHash returns the hash of the secrets and policies at peer i, with every acknowledged write.
+func dataHash(t *testing.T, c *nodetest.Cluster, i int) [32]byte {
+	t.Helper()
+	return equalHashes(t, c, i)
+}
+
+// equalHashes waits until the peers have the same state at the same index.
+func equalHashes(t *testing.T, c *nodetest.Cluster, peers ...int) (data [32]byte) {
+	t.Helper()
+	nodetest.Eventually(t, "equal hashes", func() error {
+		all, first, err := c.Node(peers[0]).Hashes(ctx)
+		if err != nil {
+			return err
+		}
+		for _, i := range peers[1:] {
+			if other, _, err := c.Node(i).Hashes(ctx); other != all {
+				return fmt.Errorf("peer %d differs: %v", i+1, err)
+			}
+		}
+		data = first
+		return nil
+	})
+	return data
+}
+
+// A state from the archive replaces the current one on all peers at once. Later changes are
+// gone. The plan announces all of this.
+func TestRestoreLive(t *testing.T) {
+	t.Parallel()
+	c, a, super := archiving(t)
+	for i := range 20 {
+		put(t, super, fmt.Sprintf("a/%d", i), "first")
+	}
+	if _, err := super.PutPolicy(ctx, client.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a/"), Permissions: []string{"read"}}); err != nil {
+		t.Fatal(err)
+	}
+	then := shipped(t, c, a)
+	for i := range 10 {
+		put(t, super, fmt.Sprintf("a/%d", i), "second")
+	}
+	put(t, super, "b", "new")
+	if _, err := super.Purge(ctx, "a/15"); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := super.DeletePolicy(ctx, "readers"); err != nil {
+		t.Fatal(err)
+	}
+	shipped(t, c, a)
+
+	q := client.RestoreArchiveRequest{Index: then}
+	plan, err := super.RestoreArchive(ctx, q, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := client.RecordChanges{Appear: 1, Vanish: 1, Change: 10}
+	if plan.Index != then || plan.Secrets != 20 || plan.Policies != 1 || plan.LiveSecrets != 20 || plan.SecretChanges != want ||
+		plan.PolicyChanges != (client.RecordChanges{Appear: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
+		t.Fatalf("%+v", plan)
+	}
+	if v := get(t, super, "b"); v != "new" {
+		t.Fatal("a plan changed something")
+	}
+	wrong := []byte(plan.Code)
+	wrong[len(wrong)-1] ^= 1
+	if _, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: string(wrong)}, nil); reason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
+		t.Fatalf("a wrong code: %v", err)
+	}
+	admin := c.Client(nodetest.Role("admin"))
+	if _, err := admin.RestoreArchive(ctx, q, nil); secret.CodeOf(err) != secret.CodeDenied {
+		t.Fatalf("an admin: %v", err)
+	}
+
+	watch, err := super.Watch(ctx, client.WatchOptions{Prefix: "a/"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	watched := make(chan error, 1)
+	go func() {
+		_, err := watch.Next(ctx)
+		watched <- err
+	}()
+	done, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	if err != nil || done.RestoredAt <= plan.LiveIndex {
+		t.Fatalf("%+v, %v", done, err)
+	}
+	if err := <-watched; secret.CodeOf(err) != secret.CodeForgotten {
+		t.Errorf("a watch that goes on after a restore: %v", err)
+	}
+	for i := range 3 {
+		cl := c.Client(nodetest.Role("superuser"), i)
+		for n := range 20 {
+			if v := get(t, cl, fmt.Sprintf("a/%d", n)); v != "first" {
+				t.Errorf("a/%d through peer %d: %s", n, i+1, v)
+			}
+		}
+		if _, _, err := cl.Get(ctx, "b", 0); secret.CodeOf(err) != secret.CodeNotFound {
+			t.Errorf("b through peer %d: %v", i+1, err)
+		}
+		if _, err := cl.GetPolicy(ctx, "readers"); err != nil {
+			t.Error(err)
+		}
+		if d := c.Node(i).Damaged(); d != 0 {
+			t.Errorf("peer %d cannot open %d records", i+1, d)
+		}
+	}
+	data := equalHashes(t, c, 0, 1, 2)
+	if fmt.Sprintf("%x", data) != plan.DataHash {
+		t.Error("the data hash is not that of the archive")
+	}
+	again, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	if err != nil || again.RestoredAt != done.RestoredAt {
+		t.Errorf("the same code again: %+v, %v", again, err)
+	}
+	put(t, super, "a/1", "third")
+	if _, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil || get(t, super, "a/1") != "third" {
+		t.Errorf("it was done again: %v", err)
+	}
+}
+
+// A client lost the connection to the peer that does its restore, and asks another peer with
+// the same code. If the first peer has completed the restore, the second one says so. It must
+// not claim that nothing was changed.
+func TestRestoreLiveUnderOneCodeTwice(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
+	super := c.Client(nodetest.Role("superuser"))
+	rotate(t, super, "audit-path")
+	put(t, super, "a", "first")
+	then := shipped(t, c, archiveOf(t, dir))
+	put(t, super, "a", "second")
+	plan, err := c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var first client.RestorePlan
+	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s client.RestoreLine) {
+		if first.RestoredAt == 0 && s.Step == "reading" {
+			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(client.RestoreLine) {}); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+	if err != nil || first.RestoredAt == 0 || second.RestoredAt != first.RestoredAt {
+		t.Fatalf("done at %d, and the other peer says %d, %v", first.RestoredAt, second.RestoredAt, err)
+	}
+	if v := get(t, super, "a"); v != "first" {
+		t.Error(v)
+	}
+}
+
+// While a restore waits for the list of the archive, objects under a new key arrive. It can read them.
+func TestRestorePlanDuringARotation(t *testing.T) {
+	t.Parallel()
+	server := s3server.Start(t)
+	server.Bucket(t, "plan")
+	archive, err := backup.Open(ctx, server.URL("plan"), t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	proxies := []*s3server.Proxy{server.Proxy(t, 1), server.Proxy(t, 1), server.Proxy(t, 1)}
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive = proxies[i].URL("plan") }})
+	shipped(t, c, archive)
+	follower := (c.Leader() + 1) % 3
+	super := c.Client(nodetest.Role("superuser"), follower)
+
+	nodetest.Eventually(t, "the peer has listed its audit files, so the next list is the restore's", func() error {
+		if a := c.Node(follower).Status(ctx).Peers[follower].Archive; a == nil || a.Audit == nil || a.Audit.Since.IsZero() {
+			return fmt.Errorf("%+v", a)
+		}
+		return nil
+	})
+	listing := make(chan struct{})
+	held, release := context.WithCancel(ctx)
+	defer release()
+	proxies[follower].Do(s3server.Rule{Method: "LIST", Times: 1, Before: func() { close(listing); <-held.Done() }})
+	planned := make(chan error, 1)
+	go func() {
+		_, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+		planned <- err
+	}()
+	select {
+	case <-listing:
+	case err := <-planned:
+		t.Fatalf("it ended without a list: %v", err)
+	}
+	rotate(t, super, "archive")
+	put(t, super, "a", "x")
+	shipped(t, c, archive)
+	release()
+	if err := <-planned; err != nil {
+		t.Error(err)
+	}
+}
+
+// A restore would seal a peer that lacks the new root key. So it is refused while that peer serves.
+func TestRestoreAfterAnUnfinishedRekey(t *testing.T) {
+	t.Parallel()
+	var gates []*gate
+	dir, gating := t.TempDir(), gated(t, 2, &gates)
+	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
+		gating(i, cfg)
+		cfg.Archive = "file://" + dir
+	}})
+	super := c.Client(nodetest.Role("superuser"), 0)
+	put(t, super, "a", "first")
+	shipped(t, c, archiveOf(t, dir))
+	plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	put(t, super, "a", "second")
+	for _, g := range gates {
+		g.close(true)
+	}
+	if err := super.Rekey(ctx, client.RekeyRequest{}); err != nil {
+		t.Fatal(err)
+	}
+	confirm := client.RestoreArchiveRequest{Confirm: plan.Code}
+	if _, err := super.RestoreArchive(ctx, confirm, nil); reason(err) != "rekey_unfinished" {
+		t.Fatal(err)
+	}
+	if v := get(t, c.Client(nodetest.Role("superuser"), 2), "a"); v != "second" {
+		t.Fatal(v)
+	}
+	if err := super.Seal(ctx, "nexus-3"); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := super.RestoreArchive(ctx, confirm, nil); err != nil || get(t, super, "a") != "first" {
+		t.Error(err)
+	}
+}

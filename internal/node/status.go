@@ -1,0 +1,267 @@
+package node
+
+import (
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"slices"
+	"sort"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/keymanager"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/seal/keeper"
+)
+
+const (
+	callStatus = "node.status"
+	// alarmMemory means that the system may swap out the memory that holds keys.
+	alarmMemory = "memory-not-locked"
+	// alarmAuthority means that any program on this machine may get any identity.
+	alarmAuthority = "development-authority"
+	// alarmIdentity means that clients and peers refuse this peer, or will soon.
+	alarmIdentity = "identity-lost"
+)
+
+// Health returns the state of this peer, from memory.
+func (n *Node) Health() client.Health {
+	status := n.cluster.Status()
+	view := n.replica.View()
+	removed := status.State == cluster.Removed
+	draining, _ := n.Draining()
+	return client.Health{Peer: n.cfg.ID, Removed: removed, Draining: draining, Formed: status.Formed, Current: n.replica.Current(), Initialised: view.Seal().Committed != nil,
+		Sealed: n.store.Sealed() || removed, Leader: status.State == cluster.Leads, LeaderKnown: status.Leader != "", Version: version.Release}
+}
+
+// Status returns the status of all peers and Keepers. A peer that does not answer within a
+// second is shown as unreachable.
+func (n *Node) Status(ctx context.Context) client.Status {
+	asked := ctx
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	defer cancel()
+	// Wait for the newest state. Without a quorum, the current state of this peer must do.
+	round, done := context.WithTimeout(ctx, time.Second)
+	_, outdated := n.cluster.WaitRead(round)
+	done()
+	status := n.cluster.Status()
+	if !slices.ContainsFunc(status.Members, func(m cluster.Member) bool { return m.ID == n.cfg.ID }) {
+		status.Members = append(status.Members, cluster.Member{ID: n.cfg.ID}) // removed, or not admitted yet
+	}
+	view := n.replica.View()
+	st := replica.SealState(view)
+	size, limit := view.Size()
+	out := client.Status{AskedPeer: n.cfg.ID, Outdated: outdated != nil, Incarnation: status.Incarnation, Leader: status.Leader, Term: status.Term, Level: view.Level(),
+		Initialised: st.Committed != nil, Sealed: st.Sealed, Secrets: view.SecretCount(), Policies: view.PolicyCount(),
+		StateBytes: size, StateLimit: limit, Quotas: len(view.Quotas()), FullestQuota: view.FullestQuota(), Keepers: []client.KeeperStatus{}}
+	if status.Formed {
+		out.ClusterID = hex.EncodeToString(status.ClusterID[:])
+	}
+	if st.Committed != nil {
+		out.Shares, out.Threshold = st.Committed.Shares, st.Committed.Threshold
+	}
+	var wait sync.WaitGroup
+	wait.Go(func() { out.Peers = n.askPeers(status.Members) })
+	wait.Go(func() { out.Keepers, out.Alarms = n.custody.KeeperStatus(asked) })
+	var lost []client.Alarm
+	if st.Committed == nil && (status.Formed || !n.cfg.RestoreLatest) { // otherwise it restores the archive
+		wait.Go(func() { lost = n.backup.OthersAlarm() })
+	}
+	wait.Wait()
+	out.Alarms = append(out.Alarms, lost...)
+	backup.ShowDrills(view, &out)
+	out.Alarms = append(out.Alarms, keymanager.RecoveryAlarm(st)...)
+	for i := range out.Peers {
+		if a, ok := view.Anchor(out.Peers[i].ID); ok {
+			out.Peers[i].AuditAnchor = audit.Anchor{Count: a.Count, Head: [32]byte(a.Head)}.String()
+		}
+	}
+	behind(out)
+	sort.Slice(out.Peers, func(i, j int) bool { return out.Peers[i].ID < out.Peers[j].ID })
+	// A sealed peer votes and stores, but at least one unsealed peer must serve.
+	voters, alive, serving := 0, 0, 0
+	for _, p := range out.Peers {
+		if p.Voter {
+			voters++
+			if p.Reachable && p.State != string(cluster.Forming) && p.State != string(cluster.Stopped) && p.State != string(cluster.Removed) {
+				alive++
+				if !p.Sealed && !p.AuditFailed {
+					serving++
+				}
+			}
+		}
+	}
+	out.Tolerance = max(0, min(alive-(voters/2+1), serving-1))
+	return out
+}
+
+// behind corrects the lag of the other peers by the leader's commit index. A peer that does not
+// hear the leader does not know its own lag.
+func behind(s client.Status) {
+	at := slices.IndexFunc(s.Peers, func(p client.PeerStatus) bool { return p.ID == s.Leader && p.Reachable })
+	if at < 0 {
+		return
+	}
+	commit := s.Peers[at].CommitIndex
+	for i := range s.Peers {
+		if p := &s.Peers[i]; p.Reachable && commit > p.AppliedIndex {
+			p.Lag = max(p.Lag, commit-p.AppliedIndex)
+		}
+	}
+}
+
+// askPeers asks these members for their status, all at once. Address and vote come from the
+// membership, not from the answers.
+func (n *Node) askPeers(members []cluster.Member) []client.PeerStatus {
+	list := make([]client.PeerStatus, len(members))
+	var wait sync.WaitGroup
+	for i, m := range members {
+		wait.Go(func() {
+			list[i] = n.askPeer(m.ID)
+			list[i].ID, list[i].Address, list[i].Voter = m.ID, m.Address, m.Voter
+		})
+	}
+	wait.Wait()
+	return list
+}
+
+// askPeer asks one peer for its status. If the peer does not answer, the result says only that.
+func (n *Node) askPeer(id string) client.PeerStatus {
+	if id == n.cfg.ID {
+		return n.ownStatus()
+	}
+	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
+	defer cancel()
+	raw, err := n.cluster.Call(ctx, id, callStatus, nil)
+	var p client.PeerStatus
+	if err != nil || json.Unmarshal(raw, &p) != nil {
+		return client.PeerStatus{ID: id, State: "unreachable", Sealed: true}
+	}
+	return p
+}
+
+func (n *Node) answerStatus(context.Context, string, []byte) ([]byte, error) {
+	status := n.ownStatus()
+	if n.custody.Leaving() {
+		status.ShareSet = ""
+	}
+	return json.Marshal(status)
+}
+
+func (n *Node) ownStatus() client.PeerStatus {
+	status := n.cluster.Status()
+	view := n.replica.View()
+	data, all := view.Hashes()
+	draining, _ := n.Draining()
+	reason, fault := n.custody.Reason(), n.anchor.Fault()
+	if status.Problem != nil {
+		reason = status.Problem.Error()
+	}
+	auditErr := n.audit.Err()
+	if auditErr != nil {
+		fault = auditErr.Error()
+	}
+	inUse := ""
+	if set, ok := n.seal.ShareSetInUse(); ok {
+		inUse = hex.EncodeToString(set[:])
+	}
+	var alarms []client.Alarm
+	for _, a := range status.Alarms {
+		alarms = append(alarms, client.Alarm{Kind: string(a.Kind), Detail: a.Detail, Since: a.Since})
+	}
+	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms(), n.clock.Alarms(), n.custody.Alarms(),
+		n.memoryAlarms())
+	if since, err := seal.MemoryFault(); err != nil {
+		alarms = append(alarms, client.Alarm{Kind: alarmMemory, Since: since,
+			Detail: "the system refuses to lock memory, so that keys could reach swap: raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer"})
+	}
+	if n.unsafeIdentity() {
+		alarms = append(alarms, client.Alarm{Kind: alarmAuthority,
+			Detail: "this peer has its identity from the authority of a development cluster, which gives every program the identity that it asks for: use SPIRE, or start development clusters with --development"})
+	}
+	if err := n.source.Check(n.now()); err != nil {
+		alarms = append(alarms, client.Alarm{Kind: alarmIdentity, Detail: err.Error()})
+	}
+	return client.PeerStatus{ID: n.cfg.ID, Alarms: alarms, Reachable: true, State: string(status.State), Sealed: n.store.Sealed(), Draining: draining, Reason: reason,
+		Term: status.Term, CommitIndex: status.CommitCommand, AppliedIndex: view.Index(), Lag: status.Lag, LastContact: max(status.LastContact.Seconds(), -1), LastTerm: status.LastTerm, LastIndex: status.LastIndex,
+		DataHash: hex.EncodeToString(data[:]), StateHash: hex.EncodeToString(all[:]),
+		AuditFailed: auditErr != nil,
+		AuditCount:  n.audit.Count(), AuditFault: fault, SVIDExpiry: n.source.Expiry(), Version: version.Release, Level: fsm.Level, Damaged: n.store.Damaged(), ShareSet: inUse, Keepers: n.custody.KeeperNames(), Archive: n.backup.Status()}
+}
+
+// unsafeIdentity reports whether the identity of this peer is from the development authority, outside of
+// a development cluster.
+func (n *Node) unsafeIdentity() bool { return !n.cfg.Development && n.source.Development() }
+
+// standing returns the state of the other peers to the services. It implements keymanager.Members.
+type standing struct{ n *Node }
+
+func (s standing) Holders() []keymanager.Holder {
+	var list []keymanager.Holder
+	for _, p := range s.n.askPeers(s.n.cluster.Status().Members) {
+		list = append(list, holderOf(p))
+	}
+	return list
+}
+
+func (s standing) Leader() (keymanager.Holder, bool) {
+	leader := s.n.cluster.Status().Leader
+	if leader == "" {
+		return keymanager.Holder{}, false
+	}
+	return holderOf(s.n.askPeer(leader)), true
+}
+
+func (s standing) Others() []string {
+	return slices.DeleteFunc(s.n.memberIDs(), func(id string) bool { return id == s.n.cfg.ID })
+}
+
+// voterIDs returns the ids of the members that vote.
+func (n *Node) voterIDs() (ids []string) {
+	for _, m := range n.cluster.Status().Members {
+		if m.Voter {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
+}
+
+// memberIDs returns the ids of all members, this peer included.
+func (n *Node) memberIDs() (ids []string) {
+	for _, m := range n.cluster.Status().Members {
+		ids = append(ids, m.ID)
+	}
+	return ids
+}
+
+func (s standing) Roster() keeper.Roster {
+	status := s.n.cluster.Status()
+	if !status.Formed || status.CommitIndex == 0 {
+		return keeper.Roster{}
+	}
+	r := keeper.Roster{Incarnation: status.Incarnation, Index: status.CommitIndex}
+	for _, m := range status.Members {
+		r.IDs = append(r.IDs, m.ID)
+	}
+	return r
+}
+
+func holderOf(p client.PeerStatus) keymanager.Holder {
+	return keymanager.Holder{ID: p.ID, Silent: !p.Reachable, Forms: p.State == string(cluster.Forming), Votes: p.Voter, Serves: p.Reachable && !p.Sealed, ShareSet: p.ShareSet, Keepers: p.Keepers}
+}
+
+// leaderArchive returns the state of the archive at the leader.
+func (n *Node) leaderArchive() (string, *client.ArchiveStatus) {
+	leader := n.cluster.Status().Leader
+	if leader == "" {
+		return "", nil
+	}
+	return leader, n.askPeer(leader).Archive
+}

@@ -1,0 +1,62 @@
+package node_test
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+)
+
+// Open connections end at every TLS port when the authority of their certificate is withdrawn.
+func TestConnectionsEndWithTheirAuthority(t *testing.T) {
+	t.Parallel()
+	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
+	svid, err := c.Authority.Issue("/spike/nexus/nexus-2", time.Hour) // which every port accepts
+	if err != nil {
+		t.Fatal(err)
+	}
+	certificate := tls.Certificate{PrivateKey: svid.PrivateKey}
+	for _, cert := range svid.Certificates {
+		certificate.Certificate = append(certificate.Certificate, cert.Raw)
+	}
+	open := map[string]*tls.Conn{}
+	for name, port := range map[string]struct{ address, protocol, request string }{
+		"API":    {strings.TrimPrefix(c.Address(0), "https://"), "http/1.1", "GET " + client.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n"},
+		"Keeper": {c.KeeperAddress(0), "http/1.1", "GET / HTTP/1.1\r\nHost: x\r\n\r\n"},
+		"peer":   {c.PeerAddress(0), "h2", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"},
+	} {
+		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
+		defer cancel()
+		conn, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{certificate}, NextProtos: []string{port.protocol}}}).DialContext(ctx, "tcp", port.address)
+		if err != nil {
+			t.Fatal(name, err)
+		}
+		defer conn.Close()
+		fmt.Fprint(conn, port.request)
+		if _, err := conn.Read(make([]byte, 1)); err != nil {
+			t.Fatalf("the port %s does not answer: %v", name, err)
+		}
+		open[name] = conn.(*tls.Conn)
+	}
+	if err := errors.Join(c.Authority.RotateAuthority(), c.Authority.RetireAuthorities()); err != nil {
+		t.Fatal(err)
+	}
+	for name, conn := range open {
+		conn.SetReadDeadline(time.Now().Add(30 * time.Second)) // shorter than the ports keep idle connections
+		if _, err := io.Copy(io.Discard, conn); errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Errorf("the port %s keeps a connection whose authority is not trusted", name)
+		}
+	}
+	// The cluster goes on with its new identities.
+	if _, err := c.Client(nodetest.Role("superuser")).List(t.Context(), client.ListRequest{}); err != nil {
+		t.Error(err)
+	}
+}

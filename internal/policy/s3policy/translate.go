@@ -1,0 +1,194 @@
+package s3policy
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/internal/policy"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// maxParts bounds a translation, whose size is the product of principals, resources and rights.
+const maxParts = 256
+
+// rights has the actions that each right of Nexus includes. A statement must allow all of them.
+var rights = []struct {
+	right   secret.Permission
+	actions []string
+}{
+	{secret.Read, readActions},
+	{secret.Write, []string{"s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"}},
+	{secret.List, []string{"s3:ListBucket"}},
+}
+
+// Translation is a policy in S3's format as policies of Nexus.
+type Translation struct {
+	// Parts has one policy for each principal, path and right. A part's name depends on its
+	// content, so the parts that two editions share have equal names.
+	Parts []secret.Policy
+	Notes []string // what has no meaning for secrets, and grants nothing
+}
+
+var partSuffix = regexp.MustCompile(`^-s3-[0-9a-f]{16}$`)
+
+// IsPartOf reports whether part is a name that Translate(name) gives to its policies.
+func IsPartOf(part, name string) bool {
+	suffix, ok := strings.CutPrefix(part, name)
+	return ok && partSuffix.MatchString(suffix)
+}
+
+// Translate reads the resources as paths of secrets, whose first segment is the bucket.
+//
+// The result never grants more than p. Nexus has no Deny, no conditions and coarser rights, so
+// Translate refuses a policy that needs any of these.
+func (p *Policy) Translate(name string) (Translation, error) {
+	var t Translation
+	if _, err := secret.ParseName("policy name", name); err != nil {
+		return t, err
+	}
+	for _, s := range p.statements {
+		if err := t.addStatement(name, s); err != nil {
+			return Translation{}, s.blame(err)
+		}
+	}
+	return t, nil
+}
+
+func (t *Translation) addStatement(name string, s statement) error {
+	ignore := func(format string, args ...any) { t.Notes = append(t.Notes, s.note(format, args...)) }
+	var conditions []condition
+	for _, c := range s.conditions {
+		switch {
+		case c.key != "aws:securetransport":
+			conditions = append(conditions, c)
+		case !c.isMet([]string{"true"}, s.effect):
+			ignore("it never applies, because Nexus always uses TLS")
+			return nil
+		}
+	}
+	if s.effect == Deny {
+		return invalid("Nexus has no Deny; allow only the paths that are needed")
+	}
+	granted, idle, err := s.findRights()
+	if err != nil {
+		return err
+	}
+	for _, action := range idle {
+		ignore("the action %s has no meaning for these paths of secrets", action)
+	}
+	listed, err := findListed(conditions, granted)
+	if err != nil {
+		return err
+	}
+	var ids []string
+	for _, p := range s.principals {
+		if p.kind == bySPIFFEID || p.kind == everyCaller {
+			ids = append(ids, p.name)
+		} else {
+			ignore("the principal %s has no meaning for secrets: Nexus knows only SPIFFE ids", p)
+		}
+	}
+	for _, resource := range s.resources {
+		paths, fitting := []string{resource}, granted&^secret.List
+		if !strings.Contains(resource, "/") {
+			paths, fitting = nil, granted&secret.List
+			for _, keys := range listed {
+				paths = append(paths, resource+"/"+keys)
+			}
+		}
+		if fitting == 0 {
+			ignore("no action applies to the resource %q", resource)
+			continue
+		}
+		for _, path := range paths {
+			if err := t.addParts(name, ids, path, fitting); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// findRights returns the rights that the statement's actions make up, and the actions that belong
+// to no right.
+func (s *statement) findRights() (granted secret.Permission, idle []string, err error) {
+	idle = slices.Clone(s.actions)
+	for _, r := range rights {
+		missing := slices.DeleteFunc(slices.Clone(r.actions), s.hasAction)
+		isFitting := func(resource string) bool {
+			return strings.Contains(resource, "/") == (r.right != secret.List)
+		}
+		if len(missing) == len(r.actions) || !slices.ContainsFunc(s.resources, isFitting) {
+			continue
+		}
+		if len(missing) > 0 {
+			return 0, nil, invalid("the right %q of Nexus also includes %s; add that if it is intended",
+				r.right, strings.Join(missing, " and "))
+		}
+		granted |= r.right
+		idle = slices.DeleteFunc(idle, func(action string) bool { return isAmong(action, r.actions) })
+	}
+	return granted, idle, nil
+}
+
+// findListed returns the patterns of the keys that a statement lets its principals list. It
+// refuses every condition but the usual one on the prefix of a listing.
+func findListed(conditions []condition, granted secret.Permission) ([]string, error) {
+	if len(conditions) == 0 || granted == 0 {
+		return []string{"*"}, nil
+	}
+	c := conditions[0]
+	isClosed := func(prefix string) bool { return !strings.HasSuffix(prefix, "*") }
+	if len(conditions) > 1 || granted != secret.List || c.key != "s3:prefix" ||
+		c.operator != "StringLike" || slices.ContainsFunc(c.wanted, isClosed) {
+		return nil, invalid("Nexus cannot enforce its Condition; it knows only StringLike on " +
+			`s3:prefix, ending in "*", for s3:ListBucket alone`)
+	}
+	return c.wanted, nil
+}
+
+func (t *Translation) addParts(name string, ids []string, path string, granted secret.Permission) error {
+	// Rights on the reserved paths would let a caller write policies, or list all secrets.
+	switch start := literalStart(path); {
+	case !strings.Contains(start, "/"):
+		return invalid("%q has a wildcard in its first segment; name each such segment", path)
+	case secret.Path(start).Reserved(), start != path && strings.HasPrefix(secret.ReservedPrefix, start):
+		return invalid("%q reaches %s, which holds no secrets; narrow it", path, secret.ReservedPrefix)
+	}
+	for _, id := range ids {
+		for _, r := range rights {
+			if granted&r.right == 0 {
+				continue
+			}
+			sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q", id, path, r.right))
+			part := secret.Policy{Name: fmt.Sprintf("%s-s3-%x", name, sum[:8]),
+				SPIFFEID: toPattern(id), Path: toPattern(path), Permissions: r.right}
+			if slices.Contains(t.Parts, part) {
+				continue
+			}
+			if _, err := policy.Check(part); err != nil {
+				return err
+			}
+			if t.Parts = append(t.Parts, part); len(t.Parts) > maxParts {
+				return invalid("the file needs more than %d policies; split it", maxParts)
+			}
+		}
+	}
+	return nil
+}
+
+// toPattern returns the pattern of Nexus that matches the same names. It is never a prefix,
+// because prefix:a/ also matches "a", and "a/*" does not.
+func toPattern(text string) secret.Pattern {
+	switch {
+	case !hasWildcard(text):
+		return secret.Pattern{Kind: secret.Exact, Text: text}
+	case !strings.ContainsAny(text, "?[]{}"): // policy.Check refuses these in a glob
+		return secret.Pattern{Kind: secret.Glob, Text: strings.ReplaceAll(text, "*", "**")}
+	}
+	wildcards := strings.NewReplacer(`\\`, `\\`, `\*`, ".*", `\?`, ".")
+	return secret.Pattern{Kind: secret.Regexp, Text: "^" + wildcards.Replace(regexp.QuoteMeta(text)) + "$"}
+}

@@ -1,0 +1,154 @@
+package store
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"slices"
+	"time"
+
+	"github.com/tidwall/btree"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// A version with a time of deletion is deleted through the log, by the leader. No peer compares that
+// time with its own clock when it answers, so all peers agree at each index whether a version is
+// deleted. The deletion comes late if there is no leader, but then there are no reads either.
+// Both setting a deadline and acting on it need a time that a majority of the voters confirms.
+
+// expiring is a live version with a time of deletion.
+type expiring struct {
+	at      int64 // Unix nanoseconds
+	token   fsm.Token
+	version uint64
+}
+
+func newExpiries() *btree.BTreeG[expiring] {
+	return btree.NewBTreeGOptions(func(a, b expiring) bool {
+		return cmp.Or(cmp.Compare(a.at, b.at), bytes.Compare(a.token[:], b.token[:]), cmp.Compare(a.version, b.version)) < 0
+	}, btree.Options{NoLocks: true})
+}
+
+// expiries returns the versions of a secret that have a time of deletion. record may be nil.
+func expiries(record *fsmpb.Secret) (list []expiring) {
+	for _, v := range record.GetVersions() {
+		if v.Expires != 0 {
+			list = append(list, expiring{v.Expires, fsm.Token(record.Token), v.Version})
+		}
+	}
+	return list
+}
+
+// expire follows one change of a secret.
+func (o *observer) expire(old, now *fsmpb.Secret) {
+	for _, e := range expiries(old) {
+		o.next.expiries.Delete(e)
+	}
+	for _, e := range expiries(now) {
+		o.next.expiries.Set(e)
+	}
+}
+
+// deadline returns the time of deletion of a version that becomes live now, in Unix nanoseconds. seconds is
+// the secret's setting. For 0, the result is 0: never.
+func (s *Store) deadline(ctx context.Context, seconds uint64) (int64, error) {
+	if seconds == 0 {
+		return 0, nil
+	}
+	now, err := s.cfg.Clock.Agreed(ctx)
+	if err != nil {
+		return 0, err
+	}
+	return now.Add(time.Duration(seconds) * time.Second).UnixNano(), nil
+}
+
+// RunExpiry deletes versions whose time has come, while this peer leads. It returns when ctx ends.
+func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
+	for wait.Sleep(ctx, time.Second) {
+		for more := true; more && leads(); {
+			due := s.due()
+			if more = len(due) > 0; !more {
+				break
+			}
+			if err := s.deleteExpired(ctx, due); err != nil {
+				s.cfg.Logger.Warn("expired versions could not be deleted; it is tried again", "error", err)
+				more = false
+			}
+		}
+	}
+}
+
+// due returns the expired versions of some secrets, at most as many as fit into a transaction.
+func (s *Store) due() map[fsm.Token][]uint64 {
+	p, now := s.public.Load(), s.cfg.Clock.Now().UnixNano()
+	if p == nil {
+		return nil
+	}
+	due, count := map[fsm.Token][]uint64{}, 0
+	p.expiries.Scan(func(e expiring) bool {
+		if e.at > now || count == maxVersionsNamed || len(due) == MaxOperations && due[e.token] == nil {
+			return false
+		}
+		due[e.token] = append(due[e.token], e.version)
+		count++
+		return true
+	})
+	return due
+}
+
+// deleteExpired deletes versions on behalf of this peer. If one of the secrets changes meanwhile, it
+// looks again which of them are still due.
+func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) error {
+	p, err := s.current()
+	if err != nil {
+		return err
+	}
+	now, err := s.cfg.Clock.Agreed(ctx)
+	if err != nil {
+		return err
+	}
+	var id [12]byte
+	rand.Read(id[:])
+	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.Self}
+	c := change{op: "secret.expire", again: true, fingerprint: request()}
+	var tokens []fsm.Token
+	for token := range due {
+		tokens = append(tokens, token)
+	}
+	slices.SortFunc(tokens, func(a, b fsm.Token) int { return bytes.Compare(a[:], b[:]) })
+	for _, token := range tokens {
+		record, _ := p.view.Secret(token)
+		path, _ := s.nameOf(record) // a version whose name cannot be decrypted expires, too
+		c.acts = append(c.acts, act{op: "secret.expire", object: string(path), role: secret.RoleNexus})
+	}
+	c.build = func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+		tx := &fsmpb.Transaction{}
+		for _, token := range tokens {
+			record, _ := p.view.Secret(token)
+			var numbers []uint64
+			for _, e := range expiries(record) {
+				// After a purge or a restore, the number may belong to another version.
+				if slices.Contains(due[token], e.version) && e.at <= now.UnixNano() {
+					numbers = append(numbers, e.version)
+				}
+			}
+			if len(numbers) > 0 {
+				tx.Operations = append(tx.Operations, &fsmpb.Operation{Kind: fsmpb.Operation_DELETE, Token: token[:], ExpectedRevision: record.Revision, Versions: numbers})
+			}
+		}
+		if len(tx.Operations) == 0 {
+			return nil, secret.Errorf(secret.CodeNotFound, "none of them is due any more")
+		}
+		return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
+	}
+	if _, err = s.change(ctx, r, c); secret.CodeOf(err) == secret.CodeNotFound {
+		return nil
+	}
+	return err
+}

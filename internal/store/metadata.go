@@ -1,0 +1,204 @@
+package store
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Metadata describes a secret and its versions, without values.
+type Metadata struct {
+	Current, Oldest  secret.Version // Oldest is the lowest version that is kept
+	Created, Updated time.Time
+	MaxVersions      int
+	CASRequired      bool              // a put has to name the version that it follows
+	DeleteAfter      time.Duration     // from a put to the deletion of its version; 0: never
+	Custom           map[string]string // set by users
+	Versions         []VersionInfo     // ascending
+	Index            uint64
+}
+
+// VersionInfo describes one version.
+type VersionInfo struct {
+	Version   secret.Version
+	Created   time.Time
+	Deleted   time.Time // zero unless the version is deleted
+	Expires   time.Time // time at which the version will be deleted, or zero
+	Destroyed bool
+}
+
+// Limits of custom metadata.
+const (
+	maxCustomKeys       = 64
+	maxCustomKeyBytes   = 128
+	maxCustomValueBytes = 512
+	maxCustomBytes      = fsm.MaxCustom - 1<<10 // bytes of the metadata as JSON; 1 KiB is left for encryption
+)
+
+// GetMetadata returns the metadata of a secret. In the SPIKE protocol, it returns CodeNotFound in the same
+// cases as GetSecret.
+func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version secret.Version) (Metadata, error) {
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	find := func(p *published) (*fsmpb.Secret, error) {
+		record, err := s.find(p, path)
+		if err == nil && r.Spike {
+			_, err = readable(r, record, version)
+		}
+		return record, err
+	}
+	p, err := s.read(ctx, r, "secret.metadata", path, decidable(path), secret.Read, func(p *published) error {
+		_, err := find(p)
+		return err
+	})
+	if err != nil {
+		return Metadata{}, err
+	}
+	record, err := find(p)
+	if err != nil {
+		return Metadata{}, err
+	}
+	m := Metadata{Current: secret.Version(current(r, record)), Oldest: secret.Version(record.Oldest), MaxVersions: int(record.MaxVersions),
+		CASRequired: record.CasRequired, DeleteAfter: time.Duration(record.DeleteAfter) * time.Second,
+		Created: instant(record.Created), Updated: instant(record.Updated), Index: p.view.Index()}
+	m.Versions = slices.Grow(m.Versions, len(record.Versions))
+	for _, v := range record.Versions {
+		m.Versions = append(m.Versions, VersionInfo{secret.Version(v.Version), instant(v.Created), instant(v.Deleted), instant(v.Expires), v.Destroyed})
+	}
+	if !r.Spike && len(m.Versions) > 0 {
+		m.Oldest = m.Versions[0].Version
+	}
+	m.Custom, err = s.custom(record)
+	return m, err
+}
+
+// custom decrypts the custom metadata of a secret.
+func (s *Store) custom(record *fsmpb.Secret) (map[string]string, error) {
+	custom := map[string]string{}
+	if len(record.GetCustom()) == 0 {
+		return custom, nil
+	}
+	plain, err := s.cfg.Keys.Decrypt(replica.KindCustom, fsm.Token(record.Token), 0, record.Custom)
+	if err == nil {
+		err = json.Unmarshal(plain, &custom)
+	}
+	return custom, err
+}
+
+// MetadataChange holds what is to change for a secret. A nil field leaves its part unchanged.
+type MetadataChange struct {
+	MaxVersions *uint32            // 0: as the cluster's settings are now
+	CASRequired *bool              // a put has to name the version that it follows
+	DeleteAfter *time.Duration     // from a put to the deletion of its version; 0: never
+	Custom      map[string]*string // new values by key; nil removes a key
+}
+
+// PutMetadata changes the settings and the custom metadata of a secret, which need not have a value yet.
+// It changes no version. DeleteAfter holds for versions that are written or undeleted afterwards.
+func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (Changed, error) {
+	var token fsm.Token
+	var keyID []byte
+	result, err := s.change(ctx, r, change{op: "secret.metadata.put", again: true,
+		acts: []act{{op: "secret.metadata.put", object: path, on: decidable(path), want: secret.Write}},
+		fingerprint: func() ([][]byte, error) {
+			request, err := json.Marshal(want)
+			return [][]byte{[]byte(path), request}, err
+		},
+		validate: func() error {
+			err := writable(path)
+			if err == nil {
+				err = want.check()
+			}
+			if err == nil {
+				token, keyID, err = s.cfg.Keys.Token(replica.KindValue, path)
+			}
+			return err
+		},
+		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+			record, _ := p.view.Secret(token)
+			o, err := s.configured(record, want)
+			if err != nil {
+				return nil, err
+			}
+			o.Kind, o.Token, o.ExpectedRevision, o.Quota = fsmpb.Operation_CONFIGURE, token[:], record.GetRevision(), p.quotaOf(path)
+			if record == nil {
+				o.PathKeyId = keyID
+				o.Name, err = s.cfg.Keys.Encrypt(replica.KindName, token, 0, []byte(path))
+			}
+			if err == nil && len(o.Custom) > 0 {
+				o.Custom, err = s.cfg.Keys.Encrypt(replica.KindCustom, token, 0, o.Custom)
+			}
+			return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}}}, err
+		}})
+	if err != nil {
+		return Changed{}, err
+	}
+	return Changed{Index: result.Index}, nil
+}
+
+// configured returns an operation with the settings of a secret after a change. record is nil for a new
+// secret. The custom metadata is not encrypted yet.
+func (s *Store) configured(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Operation, error) {
+	o := &fsmpb.Operation{MaxVersions: record.GetMaxVersions(), CasRequired: record.GetCasRequired(), DeleteAfter: record.GetDeleteAfter()}
+	if want.MaxVersions != nil {
+		o.MaxVersions = *want.MaxVersions
+	}
+	if want.CASRequired != nil {
+		o.CasRequired = *want.CASRequired
+	}
+	if want.DeleteAfter != nil {
+		o.DeleteAfter = uint64(*want.DeleteAfter / time.Second)
+	}
+	custom, err := s.custom(record)
+	if err != nil {
+		return nil, err
+	}
+	for key, value := range want.Custom {
+		if delete(custom, key); value != nil {
+			custom[key] = *value
+		}
+	}
+	if len(custom) > maxCustomKeys {
+		return nil, secret.Invalid("custom", "the metadata of a secret has at most 64 keys")
+	}
+	if len(custom) > 0 {
+		o.Custom, err = secret.EncodeJSON(custom)
+	}
+	if len(o.Custom) > maxCustomBytes {
+		return nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "custom",
+			Message: "the metadata of a secret has at most 63 KiB as JSON, in which a quote or a backslash takes two bytes; remove or shorten a value"}
+	}
+	return o, err
+}
+
+func (c MetadataChange) check() error {
+	switch {
+	case c.MaxVersions != nil && *c.MaxVersions > fsm.MaxVersions:
+		return secret.Invalid("maxVersions", "a secret keeps at most 1000 versions")
+	case c.DeleteAfter != nil && (*c.DeleteAfter < 0 || *c.DeleteAfter%time.Second != 0 || *c.DeleteAfter > fsm.MaxDeleteAfter*time.Second):
+		return secret.Invalid("deleteAfterSeconds", "it is a number of seconds, and at most a hundred years")
+	}
+	for key, value := range c.Custom {
+		if key == "" || len(key) > maxCustomKeyBytes || !printable(key) || value != nil && (len(*value) > maxCustomValueBytes || !printable(*value)) {
+			return secret.Invalid("custom", "a key has 1 to 128 bytes and a value at most 512, all of them printable")
+		}
+	}
+	return nil
+}
+
+func printable(s string) bool {
+	for _, r := range s {
+		if !unicode.IsPrint(r) {
+			return false
+		}
+	}
+	return utf8.ValidString(s)
+}

@@ -1,0 +1,321 @@
+package store_test
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/store"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+func errOf[T any](_ T, err error) error { return err }
+
+func policyNamed(name string) secret.Policy {
+	return secret.Policy{Name: name, Permissions: secret.Read,
+		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "web"}}
+}
+
+func custom(key, value string) store.MetadataChange {
+	return store.MetadataChange{Custom: map[string]*string{key: &value}}
+}
+
+// furnished returns a world with secret a, whose first version is deleted, policy p and quota q.
+func furnished(t *testing.T) *world {
+	t.Helper()
+	w := newWorld(t)
+	wantCode(t, errors.Join(
+		errOf(w.PutSecret(ctx, su, "a", values("1"), nil)),
+		errOf(w.DeleteVersions(ctx, su, "a", nil)),
+		errOf(w.PutSecret(ctx, su, "a", values("2"), nil)),
+		errOf(w.PutMetadata(ctx, su, "a", custom("k", "v"))),
+		errOf(w.PutPolicy(ctx, su, policyNamed("p"))),
+		errOf(w.PutQuota(ctx, su, store.Quota{Prefix: "q", MaxSecrets: 9}))), "")
+	return w
+}
+
+// operation is a request that a superuser can make in a furnished world.
+type operation struct {
+	op, object string            // as in the audit log
+	on         secret.Path       // path on which a policy can grant it; empty if none can
+	want       secret.Permission // Write for all changes
+	do         func() error
+}
+
+func operations(s *store.Store, r store.Request) []operation {
+	const policies, cipher = secret.SystemPolicies, secret.SystemCipher
+	first := []secret.Version{1}
+	return []operation{
+		{"secret.get", "a", "a", secret.Read, func() error { return errOf(s.GetSecret(ctx, r, "a", 0)) }},
+		{"secret.metadata", "a", "a", secret.Read, func() error { return errOf(s.GetMetadata(ctx, r, "a", 0)) }},
+		{"secret.list", "a", "a", secret.List, func() error { return errOf(list(s, r, store.ListQuery{Prefix: "a"})) }},
+		{"secret.list", "", secret.SystemSecrets, secret.List, func() error { return errOf(whole(s.ListAll(ctx, r))) }},
+		{"secret.watch", "a", "a", secret.Read, func() error { return errOf(s.Watch(ctx, r, store.WatchQuery{Path: "a"})) }},
+		{"secret.put", "b", "b", secret.Write, func() error { return errOf(s.PutSecret(ctx, r, "b", values("1"), nil)) }},
+		{"secret.delete", "a", "a", secret.Write, func() error { return errOf(s.DeleteVersions(ctx, r, "a", nil)) }},
+		{"secret.undelete", "a", "a", secret.Write, func() error { return errOf(s.UndeleteVersions(ctx, r, "a", first)) }},
+		{"secret.destroy", "a", "a", secret.Write, func() error { return errOf(s.DestroyVersions(ctx, r, "a", first)) }},
+		{"secret.purge", "a", "a", secret.Write, func() error { return errOf(s.PurgeSecret(ctx, r, "a")) }},
+		{"secret.metadata.put", "a", "a", secret.Write, func() error { return errOf(s.PutMetadata(ctx, r, "a", custom("l", "v"))) }},
+		{"secret.metadata.put", "b", "b", secret.Write, func() error { return errOf(s.PutMetadata(ctx, r, "b", custom("l", "v"))) }},
+		{"policy.put", "n", policies, secret.Write, func() error { return errOf(s.PutPolicy(ctx, r, policyNamed("n"))) }},
+		{"policy.delete", "p", policies, secret.Write, func() error { return errOf(s.DeletePolicy(ctx, r, "p")) }},
+		{"policy.get", "p", policies, secret.Read, func() error { return errOf(s.GetPolicy(ctx, r, "p")) }},
+		{"policy.list", "", policies, secret.List, func() error { return errOf(s.ListPolicies(ctx, r)) }},
+		{"policy.check", "a", policies, secret.Read, func() error { return errOf(s.Rights(ctx, r, su.Caller, "a")) }},
+		{"quota.put", "n", policies, secret.Write, func() error { return errOf(s.PutQuota(ctx, r, store.Quota{Prefix: "n", MaxBytes: 1})) }},
+		{"quota.delete", "q", policies, secret.Write, func() error { return errOf(s.DeleteQuota(ctx, r, "q")) }},
+		{"quota.list", "", policies, secret.List, func() error { return errOf(s.ListQuotas(ctx, r)) }},
+		{"settings.get", "", "", secret.Read, func() error { return errOf(s.GetSettings(ctx, r)) }},
+		{"settings.put", "", "", secret.Write, func() error { return errOf(s.PutSettings(ctx, r, store.SettingsChange{IndexReads: ptr(true)})) }},
+		{"cipher.encrypt", "", cipher, secret.Execute, func() error { _, _, err := s.EncryptWire(ctx, r, nil); return err }},
+		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.DecryptWire(ctx, r, nil, nil)) }},
+		{"cipher.encrypt", "", cipher, secret.Execute, func() error { return errOf(s.EncryptStream(ctx, r, io.Discard)) }},
+		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.DecryptStream(ctx, r, strings.NewReader(""))) }},
+		{"bootstrap.verify", "", "", secret.Execute, func() error {
+			job := r
+			if job.Caller.Role == secret.RoleSuperuser {
+				job.Caller.Role = secret.RoleBootstrap
+			}
+			return errOf(s.Verify(ctx, job, nil, nil))
+		}},
+	}
+}
+
+// wantRecords checks the records after the first n.
+func (w *world) wantRecords(n int, want ...string) {
+	w.t.Helper()
+	if got := w.audit.since(n); !slices.Equal(got, want) {
+		w.t.Errorf("records %q, want %q", got, want)
+	}
+}
+
+// Each operation needs one permission, which no other replaces. Both answers are on record.
+func TestEachOperationNeedsItsPermission(t *testing.T) {
+	t.Parallel()
+	for i := range operations(nil, su) {
+		w, r := furnished(t), web
+		r.ID, r.Seen = "request", new(uint64)
+		s := w.other(func(c *store.Config) { c.ClearPaths = true })
+		o := operations(s, r)[i]
+		grant := func(want secret.Permission) {
+			p := policyNamed("grant")
+			p.Permissions, p.Path = want, secret.Pattern{Kind: secret.Exact, Text: string(cmp.Or(o.on, "a"))}
+			wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
+		}
+		grant((secret.Read | secret.Write | secret.List | secret.Execute) &^ o.want)
+		n, index := w.audit.len(), w.Index()
+		err := o.do()
+		if a := w.audit.last(); secret.CodeOf(err) != secret.CodeDenied || w.Index() != index || a.Path != o.object || o.on != "" && a.Index != index {
+			t.Errorf("%s without its permission: %v, %+v", o.op, err, a)
+		}
+		w.wantRecords(n, o.op+" decision deny")
+		if o.on == "" {
+			continue
+		}
+		grant(o.want)
+		n = w.audit.len()
+		wantCode(t, o.do(), "")
+		if o.want == secret.Write {
+			w.wantRecords(n, o.op+" intent allow", o.op+" outcome allow ok")
+		} else {
+			w.wantRecords(n, o.op+" decision allow")
+		}
+		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.Request != r.ID || a.Index != w.Index() || *r.Seen != a.Index ||
+			w.audit.records[n].By == "" || w.audit.durable[n] != (o.want == secret.Write) {
+			t.Errorf("%s at index %d: %+v", o.op, *r.Seen, w.audit.records[n:])
+		}
+	}
+}
+
+func TestNoOperationWhileSealed(t *testing.T) {
+	t.Parallel()
+	w := furnished(t)
+	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, Recorder: w.audit})
+	wantCode(t, s.RefuseSealed(su), secret.CodeSealed)
+	wantCode(t, w.RefuseSealed(su), secret.CodeUnavailable)
+	w.wantRecords(w.audit.len()-2, "sealed decision refuse "+string(secret.CodeSealed), "sealed decision refuse "+string(secret.CodeUnavailable))
+	stale := su
+	stale.Consistency, stale.Token = store.AtIndex, w.Token(0)
+	for _, o := range append(operations(s, su), operations(s, stale)...) {
+		if err := o.do(); secret.CodeOf(err) != secret.CodeSealed {
+			t.Errorf("%s: %v", o.op, err)
+		}
+	}
+	wantCode(t, s.CountQuotas(ctx), secret.CodeSealed)
+	wantCode(t, s.TakeTurn(ctx, su, func() {}), secret.CodeSealed)
+	w.keys.sealed = true
+	if s.Index() != 0 || s.Token(1) != "" || w.Token(1) != "" {
+		t.Error("a peer without keys has an index or a token")
+	}
+}
+
+// faulty stands for the keys, the log and the audit log of a world. One of its calls fails.
+type faulty struct {
+	*fakeKeys
+	w      *world
+	left   int    // calls up to the one that fails
+	failed string // name of that call
+}
+
+func (w *world) faulty() (*store.Store, *faulty) {
+	f := &faulty{fakeKeys: w.keys, w: w}
+	return w.other(func(c *store.Config) { c.Keys, c.Log, c.Recorder = f, f, f }), f
+}
+
+func (f *faulty) call(name string, err error) error {
+	if f.left--; f.left == 0 {
+		f.failed = name
+		return errDisk
+	}
+	return err
+}
+
+func (f *faulty) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+	b, err := f.fakeKeys.Encrypt(kind, token, version, b)
+	return b, f.call("Encrypt", err)
+}
+
+func (f *faulty) Decrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+	b, err := f.fakeKeys.Decrypt(kind, token, version, b)
+	return b, f.call("Decrypt", err)
+}
+
+func (f *faulty) Token(kind replica.Kind, name string) (fsm.Token, []byte, error) {
+	token, id, err := f.fakeKeys.Token(kind, name)
+	return token, id, f.call("Token", err)
+}
+
+func (f *faulty) DataEpoch() ([]byte, error) {
+	b, err := f.fakeKeys.DataEpoch()
+	return b, f.call("DataEpoch", err)
+}
+
+func (f *faulty) Fingerprint(parts ...[]byte) ([]byte, error) {
+	b, err := f.fakeKeys.Fingerprint(parts...)
+	return b, f.call("Fingerprint", err)
+}
+
+func (f *faulty) EncryptStream(io.Writer) (io.WriteCloser, error) {
+	return nil, f.call("EncryptStream", nil)
+}
+
+func (f *faulty) DecryptStream(io.Reader) (io.Reader, error) {
+	return nil, f.call("DecryptStream", nil)
+}
+
+func (f *faulty) WaitRead(context.Context) (uint64, error) {
+	return f.w.Index(), f.call("WaitRead", nil)
+}
+
+func (f *faulty) Propose(ctx context.Context, command []byte) ([]byte, error) {
+	if err := f.call("Propose", nil); err != nil {
+		return nil, err
+	}
+	// The calls that publish the new state are no part of the request.
+	defer func(left int) { f.left = left }(f.left)
+	f.left = 0
+	return f.w.log.Propose(ctx, command)
+}
+
+func (f *faulty) Append(r audit.Record, durable bool) error {
+	if err := f.call("Append", nil); err != nil {
+		return err
+	}
+	return f.w.audit.Append(r, durable)
+}
+
+// The caller learns of each failed call. If the change was made, its outcome is called unknown.
+func TestEachFailureReachesTheCaller(t *testing.T) {
+	t.Parallel()
+	for _, r := range []store.Request{su, web} {
+		for i := range operations(nil, r) {
+			w := furnished(t)
+			s, f := w.faulty()
+			o, index := operations(s, r)[i], w.Index()
+			for n := 1; w.Index() == index; n++ {
+				f.left, f.failed = n, ""
+				err := o.do()
+				if f.failed == "" {
+					break
+				}
+				if !errors.Is(err, errDisk) || (w.Index() != index) != (secret.CodeOf(err) == secret.CodeUnknown) {
+					t.Errorf("%s by %s, with a failure of call %d (%s): %v", o.op, r.Caller.ID, n, f.failed, err)
+				}
+				if a := w.audit.last(); o.want == secret.Write && f.failed != "Append" && (a.Op != o.op || a.Decision != audit.Refuse) {
+					t.Errorf("%s, with a failure of %s: %+v", o.op, f.failed, a)
+				}
+			}
+		}
+	}
+}
+
+// A negative answer is given only if all calls behind it succeed.
+func TestFailureIsNoNegativeAnswer(t *testing.T) {
+	t.Parallel()
+	retry, ahead := web, su
+	retry.Write = store.WriteID{ID: [16]byte{1}, Retry: true}
+	ahead.Write = store.WriteID{ID: [16]byte{1}, Keyed: true, Index: 1000}
+	w := furnished(t)
+	s, f := w.faulty()
+	stale := su
+	stale.Consistency, stale.Token = store.AtIndex, s.Token(0)
+	for i, do := range []func() error{
+		func() error { return errOf(s.GetSecret(ctx, su, "missing", 0)) },
+		func() error { return errOf(s.GetSecret(ctx, stale, "a", 0)) },
+		func() error { return errOf(s.PurgeSecret(ctx, su, "missing")) },
+		func() error { return errOf(s.PurgeSecret(ctx, retry, "a")) },
+		func() error { return errOf(s.PurgeSecret(ctx, ahead, "a")) },
+		func() error { return errOf(s.List(ctx, su, store.ListQuery{Limit: -1})) },
+		func() error { return errOf(s.Transact(ctx, su, nil)) },
+	} {
+		for n := 1; n == 1 || f.failed != ""; n++ {
+			f.left, f.failed = n, ""
+			if err := do(); err == nil || errors.Is(err, errDisk) != (f.failed != "") {
+				t.Errorf("request %d, with a failure of call %d (%s): %v", i, n, f.failed, err)
+			}
+		}
+	}
+}
+
+// An act on the cluster runs only after its intent is durable. Its outcome is durable too.
+func TestActsOnTheClusterAreOnRecord(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	s, f := w.faulty()
+	act := &store.Act{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}, Detail: "detail"}
+	full := secret.Errorf(secret.CodeFull, "full")
+	for _, run := range []func(func() error) error{
+		func(do func() error) error { return s.Operate(su, act, do) },
+		func(do func() error) error { return s.OfOwnAccord("id", "x", "setting", "detail", do) },
+	} {
+		for _, c := range []struct {
+			lost    int // number of the record that cannot be written
+			result  error
+			code    secret.Code
+			records []string
+		}{
+			{0, nil, "", []string{"x intent allow", "x outcome allow ok"}},
+			{0, full, full.Code, []string{"x intent allow", "x outcome refuse " + string(full.Code)}},
+			{1, nil, secret.CodeUnavailable, nil},
+			{2, nil, secret.CodeUnknown, []string{"x intent allow"}},
+			{2, full, secret.CodeUnavailable, []string{"x intent allow"}},
+		} {
+			n, ran := w.audit.len(), false
+			f.left = c.lost
+			wantCode(t, run(func() error { ran = true; return c.result }), c.code)
+			w.wantRecords(n, c.records...)
+			if a := w.audit.last(); ran == (c.lost == 1) || slices.Contains(w.audit.durable[n:], false) || a.Detail != "detail" || a.Index != w.Index() {
+				t.Errorf("%+v: ran %v, durable %v, %+v", c, ran, w.audit.durable[n:], a)
+			}
+		}
+	}
+	wantCode(t, s.Operate(web, act, func() error { return full }), secret.CodeDenied)
+}

@@ -1,0 +1,185 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/policy"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// PutPolicy creates or replaces a policy. A replaced policy keeps its creation time.
+func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Changed, error) {
+	var token fsm.Token
+	var steps int
+	result, err := s.change(ctx, r, change{
+		op: "policy.put", acts: []act{{op: "policy.put", object: p.Name, on: secret.SystemPolicies, want: secret.Write}}, fingerprint: func() ([][]byte, error) {
+			request, err := json.Marshal(p)
+			return [][]byte{[]byte(p.Name), request}, err
+		},
+		again: true, // the creation time comes from the view
+		validate: func() error {
+			var err error
+			if steps, err = policy.Check(p); err != nil {
+				return err
+			}
+			token, _, err = s.cfg.Keys.Token(replica.KindPolicy, p.Name)
+			return err
+		},
+		build: func(at *published, now *fsmpb.Current) (*fsmpb.Command, error) {
+			body := policyBody{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: uint8(p.Permissions), Updated: s.cfg.Clock.Now().UTC()}
+			body.Created = body.Updated
+			if had, ok := at.policies.Get(p.Name); ok {
+				body.Created = had.CreatedAt
+			}
+			plain, err := json.Marshal(body)
+			if err != nil {
+				return nil, err
+			}
+			sealed, err := s.cfg.Keys.Encrypt(replica.KindPolicy, token, 0, plain)
+			if err != nil {
+				return nil, err
+			}
+			return &fsmpb.Command{Op: &fsmpb.Command_PutPolicy{PutPolicy: &fsmpb.PutPolicy{
+				Token: token[:], ExpectedRevision: policyRevision(at, now, token), Body: sealed, Steps: uint32(steps)}}}, nil
+		},
+	})
+	if err != nil {
+		return Changed{}, err
+	}
+	return Changed{Index: result.Index}, nil
+}
+
+// DeletePolicy removes a policy. It returns CodeNotFound if there is no policy of this name.
+func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Changed, error) {
+	var token fsm.Token
+	result, err := s.change(ctx, r, change{
+		op: "policy.delete", acts: []act{{op: "policy.delete", object: name, on: secret.SystemPolicies, want: secret.Write}}, fingerprint: request(name),
+		validate: func() error {
+			_, err := secret.ParseName("policy name", name)
+			if err == nil {
+				token, _, err = s.cfg.Keys.Token(replica.KindPolicy, name)
+			}
+			return err
+		},
+		build: func(at *published, now *fsmpb.Current) (*fsmpb.Command, error) {
+			revision := policyRevision(at, now, token)
+			if revision == 0 {
+				return nil, errNoPolicy()
+			}
+			return &fsmpb.Command{Op: &fsmpb.Command_DeletePolicy{DeletePolicy: &fsmpb.DeletePolicy{Token: token[:], ExpectedRevision: revision}}}, nil
+		},
+	})
+	if err != nil {
+		return Changed{}, err
+	}
+	return Changed{Index: result.Index}, nil
+}
+
+// GetPolicy returns the policy of this name.
+func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.Policy, error) {
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	p, err := s.read(ctx, r, "policy.get", name, secret.SystemPolicies, secret.Read, func(p *published) error {
+		if _, ok := p.policies.Get(name); !ok {
+			return errNoPolicy()
+		}
+		return nil
+	})
+	if err != nil {
+		return secret.Policy{}, err
+	}
+	if _, err := secret.ParseName("policy name", name); err != nil {
+		return secret.Policy{}, err
+	}
+	if found, ok := p.policies.Get(name); ok {
+		return found, nil
+	}
+	return secret.Policy{}, errNoPolicy()
+}
+
+// ListPolicies returns all policies, sorted by name. The caller must not change the slice.
+func (s *Store) ListPolicies(ctx context.Context, r Request) ([]secret.Policy, error) {
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	p, err := s.read(ctx, r, "policy.list", "", secret.SystemPolicies, secret.List, nil)
+	if err != nil {
+		return nil, err
+	}
+	return p.policies.List(), nil
+}
+
+// Right is a permission on a path, and the role or policy that gives it.
+type Right struct {
+	Permission secret.Permission
+	By         string // empty for callers that may not read policies
+}
+
+// maxSubject bounds the subject of a check in its audit record. It is the length of the longest SPIFFE id.
+const maxSubject = 2048
+
+// Rights returns what an identity may do with a path. Every caller may ask about itself. Only a caller
+// that may read policies may ask about others.
+func (s *Store) Rights(ctx context.Context, r Request, who secret.Caller, path string) ([]Right, error) {
+	const op = "policy.check"
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	p, err := s.fresh(ctx)
+	if err != nil {
+		return nil, s.refuse(r, op, path, err)
+	}
+	r.saw(p.view.Index())
+	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPolicies)
+	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Path: path, Decision: audit.Allow, By: reads.By,
+		Index: p.view.Index()}
+	if who.ID != r.Caller.ID {
+		a.Detail = "subject " + strings.ToValidUTF8(who.ID[:min(len(who.ID), maxSubject)], "")
+	}
+	switch {
+	case reads.Allowed:
+		err = s.record(r, a, false)
+	case who.ID == r.Caller.ID: // this needs no right, so it must not fill the log
+		err = s.turnAway(r, a)
+	default:
+		a.Decision = audit.Deny
+		err = cmp.Or(s.turnAway(r, a), error(denied()))
+	}
+	if err != nil {
+		return nil, err
+	}
+	if _, err := secret.ParsePath(path); err != nil && !secret.Path(path).Reserved() {
+		return nil, err
+	}
+	var rights []Right
+	for _, want := range []secret.Permission{secret.Read, secret.Write, secret.List, secret.Execute, secret.Super} {
+		d := p.policies.Decide(who, want, decidable(path))
+		if !d.Allowed {
+			continue
+		}
+		if !reads.Allowed {
+			d.By = ""
+		}
+		rights = append(rights, Right{want, d.By})
+	}
+	return rights, nil
+}
+
+func policyRevision(at *published, now *fsmpb.Current, token fsm.Token) uint64 {
+	if now != nil {
+		return now.PolicyBodyRevision
+	}
+	if record, ok := at.view.Policy(token); ok {
+		return record.Revision
+	}
+	return 0
+}
+
+func errNoPolicy() error {
+	return secret.Errorf(secret.CodeNotFound, "there is no policy of this name")
+}

@@ -1,0 +1,312 @@
+package store
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/json"
+	"time"
+
+	"github.com/tidwall/btree"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/policy"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// published is everything that readers can see at one index. It never changes.
+type published struct {
+	view     *fsm.View
+	paths    *btree.BTreeG[named] // decrypted names, sorted
+	expiries *btree.BTreeG[expiring]
+	policies *policy.Set
+	quotas   map[string]uint64 // prefix → id; never changes
+	feed     feed
+	damaged  int // see Damaged
+}
+
+type named struct {
+	path  secret.Path
+	token fsm.Token
+}
+
+func byPath(a, b named) bool { return a.path < b.path }
+
+// token returns the token of the secret at path, without computing it.
+func (p *published) token(path string) (fsm.Token, bool) {
+	n, ok := p.paths.Get(named{path: secret.Path(path)})
+	return n.token, ok
+}
+
+// observer derives publications from the deltas of the state machine. Its fields belong to the
+// goroutine that builds the publications: first that of Open, then the apply goroutine.
+type observer struct {
+	store *Store
+	ready chan struct{} // closed when the first publication is complete
+	next  published
+	stop  func()
+
+	damaged map[fsm.Token]struct{} // current records that this peer cannot decrypt or understand
+}
+
+// Open opens the store once this process has the keys. It derives the first publication from
+// the current view, and follows every later one. No delta is lost in between, because the state
+// machine returns the view and starts the subscription in one step.
+//
+// Open returns CodeSealed if the keys are gone, or if an operator has sealed the cluster.
+func (s *Store) Open() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.live != nil {
+		return nil
+	}
+	o := &observer{store: s, ready: make(chan struct{})}
+	view, stop := s.cfg.Machine.Observe(o)
+	o.stop = stop
+	defer close(o.ready)
+	o.reset(view)
+	// Check the seal only after the records were read. Code that removes the keys calls Close next.
+	// So either this check sees that the keys are gone, or that call of Close shuts the store
+	// again.
+	if view.Seal().Sealed || s.cfg.Keys.Sealed() {
+		stop()
+		return errSealed()
+	}
+	s.live = o
+	s.public.Store(o.snapshot())
+	s.moved.fire()
+	s.watchers.tellAll()
+	s.watchers.tell(view.Index(), nil)
+	if len(o.damaged) > 0 {
+		s.cfg.Logger.Error("some records could not be decrypted; they are not served", "records", len(o.damaged))
+	}
+	return nil
+}
+
+// Close seals the store. Operations that already have a publication finish, or fail for lack of
+// keys.
+func (s *Store) Close() {
+	s.mu.Lock()
+	o := s.live
+	s.live = nil
+	s.public.Store(nil)
+	s.mu.Unlock()
+	s.moved.fire()
+	s.watchers.tellAll()
+	if o != nil {
+		o.stop()
+	}
+}
+
+// Damaged returns how many current records this peer cannot decrypt.
+func (s *Store) Damaged() int {
+	if p := s.public.Load(); p != nil {
+		return p.damaged
+	}
+	return 0
+}
+
+// Changed publishes the state after one entry.
+func (o *observer) Changed(d fsm.Delta) {
+	<-o.ready
+	var events []Event
+	if d.Reset {
+		o.reset(d.View)
+	} else {
+		o.follow(d)
+		events = o.events(d)
+		o.next.feed.add(events)
+	}
+	o.store.mu.Lock()
+	defer o.store.mu.Unlock()
+	defer o.store.moved.fire()
+	switch {
+	case o.store.live != o:
+	case d.View.Seal().Sealed: // sealed by an operator: this view and later ones are not served
+		o.store.live = nil
+		o.store.public.Store(nil)
+		o.store.watchers.tellAll()
+		o.stop()
+	default:
+		o.store.public.Store(o.snapshot())
+		if d.Reset || len(d.Policies) > 0 {
+			o.store.watchers.tellAll()
+		}
+		o.store.watchers.tell(d.View.Index(), events)
+	}
+}
+
+// snapshot returns an immutable copy of the publication under construction.
+func (o *observer) snapshot() *published {
+	p := o.next
+	p.paths, p.expiries = o.next.paths.Copy(), o.next.expiries.Copy()
+	p.damaged = len(o.damaged) + len(p.view.Quotas()) - len(p.quotas)
+	return &p
+}
+
+// reset derives the next publication from a state that may differ in everything.
+func (o *observer) reset(view *fsm.View) {
+	if !o.adjustIndexes(view) {
+		o.buildIndexes(view)
+	}
+	o.next.view, o.next.feed = view, feed{floor: view.Index()}
+	o.next.quotas = o.quotas(view)
+	var compiled []*policy.Compiled
+	for record := range view.Policies() {
+		if p := o.policy(record); p != nil {
+			compiled = append(compiled, p)
+		} else {
+			o.damaged[fsm.Token(record.Token)] = struct{}{}
+		}
+	}
+	o.next.policies = policy.NewSet(compiled...)
+}
+
+// buildIndexes makes new indexes of names and expiries. It decrypts every name.
+func (o *observer) buildIndexes(view *fsm.View) {
+	o.damaged = map[fsm.Token]struct{}{}
+	o.next.paths, o.next.expiries = btree.NewBTreeGOptions(byPath, btree.Options{NoLocks: true}), newExpiries()
+	for record := range view.Secrets() {
+		o.name(record)
+		o.expire(nil, record)
+	}
+}
+
+// adjustIndexes changes the indexes of the previous view into those of view. It decrypts only the
+// names that differ, because requests wait meanwhile. If it returns false, the indexes are unusable.
+func (o *observer) adjustIndexes(view *fsm.View) bool {
+	previous := o.next.view
+	if previous == nil || len(o.damaged) > 0 {
+		return false
+	}
+	for old := range previous.Secrets() {
+		now, _ := view.Secret(fsm.Token(old.Token))
+		if now == old {
+			continue
+		}
+		o.expire(old, nil)
+		if !bytes.Equal(old.Name, now.GetName()) {
+			path, ok := o.store.nameOf(old)
+			if !ok {
+				return false
+			}
+			o.next.paths.Delete(named{path: path})
+		}
+	}
+	for now := range view.Secrets() {
+		old, _ := previous.Secret(fsm.Token(now.Token))
+		if now == old {
+			continue
+		}
+		o.expire(nil, now)
+		if !bytes.Equal(old.GetName(), now.Name) {
+			o.name(now)
+		}
+	}
+	return true
+}
+
+func (o *observer) follow(d fsm.Delta) {
+	o.next.view = d.View
+	if d.Quotas {
+		o.next.quotas = o.quotas(d.View)
+	}
+	for _, c := range d.Secrets {
+		o.expire(c.Old, c.New)
+		switch {
+		case c.Old == nil && c.New != nil:
+			o.name(c.New)
+		case c.Old != nil && c.New == nil:
+			if path, ok := o.store.nameOf(c.Old); ok {
+				o.next.paths.Delete(named{path: path})
+			}
+			delete(o.damaged, fsm.Token(c.Old.Token))
+		}
+	}
+	if len(d.Policies) == 0 {
+		return
+	}
+	var put []*policy.Compiled
+	var drop []string
+	for _, c := range d.Policies {
+		if c.New != nil {
+			if p := o.policy(c.New); p != nil {
+				delete(o.damaged, fsm.Token(c.New.Token))
+				put = append(put, p)
+				continue
+			}
+			o.damaged[fsm.Token(c.New.Token)] = struct{}{}
+		} else {
+			delete(o.damaged, fsm.Token(c.Old.Token))
+		}
+		if c.Old != nil { // deleted, or replaced by a policy that cannot be read and so grants nothing
+			if p := o.policy(c.Old); p != nil {
+				drop = append(drop, p.Name)
+			}
+		}
+	}
+	o.next.policies = o.next.policies.With(put, drop)
+}
+
+// name adds the decrypted name of a secret to the index.
+func (o *observer) name(record *fsmpb.Secret) {
+	if path, ok := o.store.nameOf(record); ok {
+		o.next.paths.Set(named{path, fsm.Token(record.Token)})
+	} else {
+		o.damaged[fsm.Token(record.Token)] = struct{}{}
+	}
+}
+
+// nameOf decrypts the path of a secret. record may be nil.
+func (s *Store) nameOf(record *fsmpb.Secret) (path secret.Path, ok bool) {
+	if record == nil {
+		return "", false
+	}
+	plain, err := s.cfg.Keys.Decrypt(replica.KindName, fsm.Token(record.Token), 0, record.Name)
+	if err != nil {
+		return "", false
+	}
+	return secret.Path(plain), true
+}
+
+func (o *observer) policy(record *fsmpb.Policy) *policy.Compiled {
+	plain, err := o.store.cfg.Keys.Decrypt(replica.KindPolicy, fsm.Token(record.Token), 0, record.Body)
+	if err == nil {
+		var body policyBody
+		if json.Unmarshal(plain, &body) == nil {
+			if p, err := policy.Compile(body.policy()); err == nil {
+				return p
+			}
+		}
+	}
+	return nil
+}
+
+// policyBody is the plaintext of a policy record.
+type policyBody struct {
+	Name        string         `json:"name"`
+	SPIFFEID    secret.Pattern `json:"spiffeId"`
+	Path        secret.Pattern `json:"path"`
+	Permissions uint8          `json:"permissions"`
+	Created     time.Time      `json:"created"`
+	Updated     time.Time      `json:"updated"`
+}
+
+func (b policyBody) policy() secret.Policy {
+	return secret.Policy{Name: b.Name, SPIFFEID: b.SPIFFEID, Path: b.Path,
+		Permissions: secret.Permission(b.Permissions), CreatedAt: b.Created, UpdatedAt: b.Updated}
+}
+
+// hash returns the SHA-256 of domain and parts, each with its length before it.
+func hash(domain string, parts ...[]byte) [sha256.Size]byte {
+	h := sha256.New()
+	var n [8]byte
+	for _, part := range append([][]byte{[]byte(domain)}, parts...) {
+		binary.BigEndian.PutUint64(n[:], uint64(len(part)))
+		h.Write(n[:])
+		h.Write(part)
+	}
+	return [sha256.Size]byte(h.Sum(nil))
+}

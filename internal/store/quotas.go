@@ -1,0 +1,212 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// ReasonQuota is the reason of a CodeFull for one prefix, not for the whole state.
+const ReasonQuota = "quota_full"
+
+// Quota limits the secrets at a path and below it.
+type Quota struct {
+	Prefix                 string // whole segments, without a slash at the end
+	MaxBytes, MaxSecrets   uint64 // 0: no such limit
+	UsedBytes, UsedSecrets uint64
+}
+
+// within reports whether path is prefix, or below it.
+func within(path, prefix string) bool {
+	rest, ok := strings.CutPrefix(path, prefix)
+	return ok && (rest == "" || rest[0] == '/')
+}
+
+// quotas decrypts the prefixes of all quotas. It leaves out those that do not open.
+func (o *observer) quotas(view *fsm.View) map[string]uint64 {
+	found := map[string]uint64{}
+	for _, q := range view.Quotas() {
+		if prefix, err := o.store.cfg.Keys.Decrypt(replica.KindQuota, fsm.Token(q.Token), 0, q.Name); err == nil {
+			found[string(prefix)] = q.Id
+		}
+	}
+	return found
+}
+
+// quotaOf returns the id of the quota that a path counts towards, or 0. There is at most one.
+func (p *published) quotaOf(path string) uint64 {
+	for end := range len(path) {
+		if path[end] == '/' && p.quotas[path[:end]] != 0 {
+			return p.quotas[path[:end]]
+		}
+	}
+	return p.quotas[path]
+}
+
+// PutQuota limits the size and the number of the secrets at prefix and below it. It replaces the
+// limits of that prefix. The caller needs the right to write policies.
+func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (Changed, error) {
+	var token fsm.Token
+	result, err := s.change(ctx, r, change{
+		op: "quota.put", acts: []act{{op: "quota.put", object: q.Prefix, on: secret.SystemPolicies, want: secret.Write}}, again: true,
+		fingerprint: request(q.Prefix, strconv.FormatUint(q.MaxBytes, 10), strconv.FormatUint(q.MaxSecrets, 10)),
+		validate: func() (err error) {
+			if err := writable(q.Prefix); err != nil {
+				return err
+			}
+			if q.MaxBytes == 0 && q.MaxSecrets == 0 {
+				return secret.Invalid("quota", "it limits the bytes, the number of secrets, or both")
+			}
+			if q.MaxBytes > 1<<62 || q.MaxSecrets > 1<<62 {
+				return secret.Invalid("quota", "the limit is too high")
+			}
+			token, _, err = s.cfg.Keys.Token(replica.KindQuota, q.Prefix)
+			return err
+		},
+		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+			for other := range p.quotas {
+				if other != q.Prefix && (within(other, q.Prefix) || within(q.Prefix, other)) {
+					return nil, &secret.Error{Code: secret.CodeConflict, Subject: "quota", Message: "quotas do not overlap, and there is one above or below this path"}
+				}
+			}
+			name, err := s.cfg.Keys.Encrypt(replica.KindQuota, token, 0, []byte(q.Prefix))
+			if err != nil {
+				return nil, err
+			}
+			return &fsmpb.Command{Op: &fsmpb.Command_PutQuota{PutQuota: &fsmpb.PutQuota{
+				ExpectedRevision: p.view.QuotaRevision(), Token: token[:], Name: name, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}}}, nil
+		},
+	})
+	if err != nil {
+		return Changed{}, err
+	}
+	// Count at once, so that the next answer shows the use. If that fails, the leader does it.
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	if _, err := s.fresh(ctx); err == nil {
+		_ = s.CountQuotas(ctx)
+	}
+	return Changed{Index: result.Index}, nil
+}
+
+// RunQuotas calls CountQuotas each second while this peer leads. It returns when ctx ends.
+func (s *Store) RunQuotas(ctx context.Context, leads func() bool) {
+	for wait.Sleep(ctx, time.Second) {
+		if s.Sealed() || !leads() {
+			continue
+		}
+		if err := s.CountQuotas(ctx); err != nil {
+			s.cfg.Logger.Warn("not all secrets count to their quotas yet; it is tried again", "error", err)
+		}
+	}
+}
+
+// CountQuotas makes secrets count towards their quota that are older than it, or came from a restore.
+// All others count from their put on. CountQuotas returns at once if the quotas have not changed since
+// it last completed.
+func (s *Store) CountQuotas(ctx context.Context) error {
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	p, err := s.current()
+	if err != nil {
+		return err
+	}
+	revision := p.view.QuotaRevision()
+	if s.counted.Load() == revision {
+		return nil
+	}
+	for prefix, id := range p.quotas {
+		uncounted, err := s.uncounted(ctx, p, prefix, id)
+		if err != nil {
+			return err
+		}
+		for tokens := range slices.Chunk(uncounted, fsm.MaxAssigned) {
+			encoded, err := fsm.Encode(&fsmpb.Command{Op: &fsmpb.Command_AssignQuota{AssignQuota: &fsmpb.AssignQuota{Id: id, Tokens: tokens}}})
+			if err != nil {
+				return err
+			}
+			answer, err := s.cfg.Log.Propose(ctx, encoded)
+			if err != nil {
+				return err
+			}
+			if r, err := fsm.DecodeResult(answer); err != nil || r.Code != fsmpb.Code_OK {
+				return secret.Errorf(secret.CodeConflict, "the quotas changed meanwhile")
+			}
+		}
+	}
+	s.counted.Store(revision)
+	return nil
+}
+
+// uncounted returns the tokens of the secrets below a prefix that do not count to its quota. It looks
+// at many secrets in turns with other long requests.
+func (s *Store) uncounted(ctx context.Context, p *published, prefix string, id uint64) (tokens [][]byte, err error) {
+	from := secret.Path(prefix)
+	look := func() (more bool) {
+		seen := 0
+		p.paths.Ascend(named{path: from}, func(n named) bool {
+			if seen++; seen > 100 {
+				from, more = n.path, true
+				return false
+			}
+			if record, ok := p.view.Secret(n.token); ok && record.Quota != id && within(string(n.path), prefix) {
+				tokens = append(tokens, record.Token)
+			}
+			return strings.HasPrefix(string(n.path), prefix)
+		})
+		return more
+	}
+	if look() {
+		err = s.cfg.Turns.Work(ctx, "quotas", look)
+	}
+	return tokens, err
+}
+
+// DeleteQuota removes the limits of a prefix.
+func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Changed, error) {
+	result, err := s.change(ctx, r, change{
+		op: "quota.delete", acts: []act{{op: "quota.delete", object: prefix, on: secret.SystemPolicies, want: secret.Write}}, again: true,
+		fingerprint: request(prefix),
+		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+			if _, ok := p.quotas[prefix]; !ok {
+				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota of this path")
+			}
+			token, _, err := s.cfg.Keys.Token(replica.KindQuota, prefix)
+			return &fsmpb.Command{Op: &fsmpb.Command_DeleteQuota{DeleteQuota: &fsmpb.DeleteQuota{Token: token[:]}}}, err
+		},
+	})
+	if err != nil {
+		return Changed{}, err
+	}
+	return Changed{Index: result.Index}, nil
+}
+
+// ListQuotas returns all quotas with their use, sorted by prefix.
+func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
+	ctx, cancel := s.bounded(ctx)
+	defer cancel()
+	p, err := s.read(ctx, r, "quota.list", "", secret.SystemPolicies, secret.List, nil)
+	if err != nil {
+		return nil, err
+	}
+	byID := map[uint64]*fsm.Quota{}
+	for _, q := range p.view.Quotas() {
+		byID[q.Id] = q
+	}
+	list := []Quota{}
+	for prefix, id := range p.quotas {
+		q := byID[id]
+		list = append(list, Quota{prefix, q.MaxBytes, q.MaxSecrets, q.Bytes, q.Secrets})
+	}
+	slices.SortFunc(list, func(a, b Quota) int { return cmp.Compare(a.Prefix, b.Prefix) })
+	return list, nil
+}
