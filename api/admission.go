@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -212,7 +212,7 @@ func (s *Server) admit(r *http.Request, who string) (leave func(), ok bool) {
 	switch {
 	case forOperators(r) && s.role(r).Operates():
 		a = s.operators
-	case r.URL.EscapedPath() == client.RouteSecretWatch:
+	case r.URL.EscapedPath() == types.RouteSecretWatch:
 		a = s.watches.admission
 	case isStream(r):
 		a = s.streams
@@ -227,7 +227,7 @@ func (s *Server) admit(r *http.Request, who string) (leave func(), ok bool) {
 // forOperators reports whether r is for a route of operators. These routes must answer even if
 // the others do not.
 func forOperators(r *http.Request) bool {
-	return strings.HasPrefix(r.URL.EscapedPath(), client.RoutesOfOperators)
+	return strings.HasPrefix(r.URL.EscapedPath(), types.RoutesOfOperators)
 }
 
 // role returns the role of the caller. A route of operators does not make an operator.

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -27,13 +27,13 @@ func BenchmarkRequest(b *testing.B) {
 		}
 	}
 	put := []byte(`{"path":"tenants/acme/db/creds","values":{"password":"` + strings.Repeat("x", 256) + `"}}`)
-	ask(b, client.RouteSecretPut, put)
+	ask(b, types.RouteSecretPut, put)
 	for name, x := range map[string]struct {
 		route string
 		body  []byte
 	}{
-		"get": {client.RouteSecretGet, []byte(`{"path":"tenants/acme/db/creds"}`)},
-		"put": {client.RouteSecretPut, put},
+		"get": {types.RouteSecretGet, []byte(`{"path":"tenants/acme/db/creds"}`)},
+		"put": {types.RouteSecretPut, put},
 	} {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()

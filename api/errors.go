@@ -4,7 +4,7 @@ import (
 	"errors"
 	"net/http"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -57,7 +57,7 @@ func (s *Server) sendFailure(w http.ResponseWriter, r store.Request, err error) 
 	s.logInternal(r.ID, e)
 	s.stamp(w, r)
 	retryAfter(w, o.native)
-	send(w, o.native, client.Failure{Code: e.Code, Message: e.Error(), Reason: e.Reason, Current: e.Current, Readable: e.Readable, Operation: e.Operation, Settled: e.Settled && r.Write.Retry, Request: r.ID})
+	send(w, o.native, types.Failure{Code: e.Code, Message: e.Error(), Reason: e.Reason, Current: e.Current, Readable: e.Readable, Operation: e.Operation, Settled: e.Settled && r.Write.Retry, Request: r.ID})
 }
 
 // retryAfter tells clients when to retry. An election takes about a second.

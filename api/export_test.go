@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -100,8 +100,8 @@ func (s *Server) CountRequests() (own, others *atomic.Int64) {
 		} else {
 			own.Add(1)
 		}
-		w.Header().Set(client.HeaderIndex, "1")
-		send(w, http.StatusBadRequest, client.Failure{Code: secret.CodeInvalid})
+		w.Header().Set(types.HeaderIndex, "1")
+		send(w, http.StatusBadRequest, types.Failure{Code: secret.CodeInvalid})
 	})
 	return own, others
 }

@@ -5,7 +5,7 @@ import (
 	"net/url"
 	"strconv"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -29,7 +29,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request) {
 	if err == nil && r.Method != http.MethodGet && r.Method != http.MethodHead {
 		w.Header().Set("Allow", "GET, HEAD")
 		s.stamp(w, request)
-		send(w, http.StatusMethodNotAllowed, client.Failure{Code: secret.CodeInvalid, Message: "this route takes GET or HEAD", Request: request.ID})
+		send(w, http.StatusMethodNotAllowed, types.Failure{Code: secret.CodeInvalid, Message: "this route takes GET or HEAD", Request: request.ID})
 		return
 	}
 	var status int
@@ -47,7 +47,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request) {
 }
 
 // healthStatus returns the status for h, after the replacements in the query.
-func healthStatus(h client.Health, rawQuery string) (int, error) {
+func healthStatus(h types.Health, rawQuery string) (int, error) {
 	query, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return 0, secret.Invalid("query", "it cannot be read")

@@ -4,25 +4,25 @@ import (
 	"testing"
 
 	"github.com/spike-ha/spike-ha/api"
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
 func TestHealthStatus(t *testing.T) {
 	t.Parallel()
-	fresh := client.Health{Formed: true, Current: true}
-	sealed := client.Health{Formed: true, Current: true, Initialised: true, Sealed: true, LeaderKnown: true}
-	leads := client.Health{Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true}
-	follows := client.Health{Formed: true, Current: true, Initialised: true, LeaderKnown: true}
-	removed := client.Health{Formed: true, Current: true, Initialised: true, Sealed: true, Removed: true}
-	drained := client.Health{Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true, Draining: true}
-	lost := client.Health{Formed: true, Current: true, Initialised: true}
+	fresh := types.Health{Formed: true, Current: true}
+	sealed := types.Health{Formed: true, Current: true, Initialised: true, Sealed: true, LeaderKnown: true}
+	leads := types.Health{Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true}
+	follows := types.Health{Formed: true, Current: true, Initialised: true, LeaderKnown: true}
+	removed := types.Health{Formed: true, Current: true, Initialised: true, Sealed: true, Removed: true}
+	drained := types.Health{Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true, Draining: true}
+	lost := types.Health{Formed: true, Current: true, Initialised: true}
 	for _, c := range []struct {
-		health client.Health
+		health types.Health
 		query  string
 		want   int // 0: refused
 	}{
-		{client.Health{}, "", 501}, {client.Health{Formed: true, Sealed: true}, "", 503}, {fresh, "", 501}, {sealed, "", 503}, {leads, "", 200}, {follows, "", 473}, {lost, "", 474},
+		{types.Health{}, "", 501}, {types.Health{Formed: true, Sealed: true}, "", 503}, {fresh, "", 501}, {sealed, "", 503}, {leads, "", 200}, {follows, "", 473}, {lost, "", 474},
 		{fresh, "uninitcode=200", 200}, {sealed, "sealedcode=204&uninitcode=299", 204}, {leads, "activecode=201", 201},
 		{follows, "standbyok", 200}, {follows, "perfstandbyok=true", 200}, {follows, "standbyok=false", 473},
 		{follows, "perfstandbyok=1&activecode=299", 299}, {follows, "standbycode=429", 429},

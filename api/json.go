@@ -6,7 +6,7 @@ import (
 	"net/http"
 	"strconv"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/strictjson"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -72,11 +72,11 @@ func announce(w http.ResponseWriter) {
 // displays the JSON as HTML.
 func marshal(v any) ([]byte, error) {
 	switch answer := v.(type) {
-	case client.SecretAnswer:
+	case types.SecretAnswer:
 		if body, ok := encodePlain(answer); ok {
 			return body, nil
 		}
-	case client.MetadataAnswer:
+	case types.MetadataAnswer:
 		return encodeMetadata(answer)
 	case *wireMetadata:
 		return encodeWireMetadata(answer)

@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"strconv"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/store"
 )
 
@@ -18,7 +18,7 @@ func (s *Server) list() http.HandlerFunc {
 		if !ok {
 			return
 		}
-		err := parsed(w, r, s.cfg.BodyLimit, nil, func(q client.ListRequest) error {
+		err := parsed(w, r, s.cfg.BodyLimit, nil, func(q types.ListRequest) error {
 			names, err := s.cfg.Store.List(r.Context(), request, store.ListQuery(q))
 			if err != nil {
 				return err
@@ -72,9 +72,9 @@ func (s *Server) listPolicies() http.HandlerFunc {
 			if err != nil {
 				return err
 			}
-			next := func(ctx context.Context, use func([]client.Policy)) (more bool, err error) {
+			next := func(ctx context.Context, use func([]types.Policy)) (more bool, err error) {
 				err = s.cfg.Store.TakeTurn(ctx, request, func() {
-					some := make([]client.Policy, min(len(list), stepPolicies))
+					some := make([]types.Policy, min(len(list), stepPolicies))
 					for i := range some {
 						some[i] = policyAnswer(list[i])
 					}

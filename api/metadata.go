@@ -5,7 +5,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // The metadata of a secret lists up to 1,000 versions. The code in this file writes that list
@@ -15,8 +15,8 @@ import (
 const versionBytes = 104
 
 // encodeMetadata returns the bytes that encoding/json would write.
-func encodeMetadata(a client.MetadataAnswer) ([]byte, error) {
-	type general client.MetadataAnswer // unknown to marshal
+func encodeMetadata(a types.MetadataAnswer) ([]byte, error) {
+	type general types.MetadataAnswer // unknown to marshal
 	versions := a.Versions
 	a.Versions = versions[:0]
 	rest, err := marshal(general(a))

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -30,7 +30,7 @@ func metadataOf(n int) store.Metadata {
 }
 
 // generalMetadata is an answer that marshal leaves to encoding/json.
-type generalMetadata client.MetadataAnswer
+type generalMetadata types.MetadataAnswer
 
 func TestMetadataIsWhatJSONWrites(t *testing.T) {
 	t.Parallel()

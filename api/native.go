@@ -9,7 +9,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/admin"
 	"github.com/spike-ha/spike-ha/internal/store"
@@ -18,31 +18,31 @@ import (
 
 func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 	st := s.cfg.Store
-	routes[client.RouteSecretPut] = post(s, func(ctx context.Context, r store.Request, q client.PutRequest) (client.ChangeAnswer, error) {
+	routes[types.RouteSecretPut] = post(s, func(ctx context.Context, r store.Request, q types.PutRequest) (types.ChangeAnswer, error) {
 		if q.Values == nil {
-			return client.ChangeAnswer{}, errNoValues
+			return types.ChangeAnswer{}, errNoValues
 		}
 		if err := q.Values.SetBinary(q.Binary); err != nil {
-			return client.ChangeAnswer{}, err
+			return types.ChangeAnswer{}, err
 		}
 		return changed(st.PutSecret(ctx, r, q.Path, q.Values, q.ExpectedVersion))
 	})
-	routes[client.RouteSecretGet] = post(s, func(ctx context.Context, r store.Request, q client.GetRequest) (client.SecretAnswer, error) {
+	routes[types.RouteSecretGet] = post(s, func(ctx context.Context, r store.Request, q types.GetRequest) (types.SecretAnswer, error) {
 		v, err := st.GetSecret(ctx, r, q.Path, q.Version)
-		return client.SecretAnswer{Values: v.JSON, Binary: v.Binary, Version: v.Version, Created: v.Created, Index: v.Index}, err
+		return types.SecretAnswer{Values: v.JSON, Binary: v.Binary, Version: v.Version, Created: v.Created, Index: v.Index}, err
 	})
-	routes[client.RouteSecretList] = s.list()
-	routes[client.RouteSecretDelete] = s.changeVersions(st.DeleteVersions)
-	routes[client.RouteSecretUndelete] = s.changeVersions(st.UndeleteVersions)
-	routes[client.RouteSecretDestroy] = s.changeVersions(st.DestroyVersions)
-	routes[client.RouteSecretPurge] = post(s, func(ctx context.Context, r store.Request, q client.PathRequest) (client.ChangeAnswer, error) {
+	routes[types.RouteSecretList] = s.list()
+	routes[types.RouteSecretDelete] = s.changeVersions(st.DeleteVersions)
+	routes[types.RouteSecretUndelete] = s.changeVersions(st.UndeleteVersions)
+	routes[types.RouteSecretDestroy] = s.changeVersions(st.DestroyVersions)
+	routes[types.RouteSecretPurge] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeAnswer, error) {
 		return changed(st.PurgeSecret(ctx, r, q.Path))
 	})
-	routes[client.RouteSecretMetadata] = post(s, func(ctx context.Context, r store.Request, q client.PathRequest) (client.MetadataAnswer, error) {
+	routes[types.RouteSecretMetadata] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.MetadataAnswer, error) {
 		m, err := st.GetMetadata(ctx, r, q.Path, 0)
 		return metadataAnswer(m), err
 	})
-	routes[client.RouteMetadataPut] = post(s, func(ctx context.Context, r store.Request, q client.MetadataRequest) (client.ChangeAnswer, error) {
+	routes[types.RouteMetadataPut] = post(s, func(ctx context.Context, r store.Request, q types.MetadataRequest) (types.ChangeAnswer, error) {
 		change := store.MetadataChange{MaxVersions: q.MaxVersions, CASRequired: q.CASRequired, Custom: q.Custom}
 		if q.DeleteAfterSeconds != nil {
 			after := time.Duration(min(*q.DeleteAfterSeconds, fsm.MaxDeleteAfter+1)) * time.Second // one too many is enough for a refusal
@@ -50,76 +50,76 @@ func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 		}
 		return changed(st.PutMetadata(ctx, r, q.Path, change))
 	})
-	routes[client.RouteSecretTransact] = post(s, func(ctx context.Context, r store.Request, q client.TransactRequest) (client.TransactAnswer, error) {
+	routes[types.RouteSecretTransact] = post(s, func(ctx context.Context, r store.Request, q types.TransactRequest) (types.TransactAnswer, error) {
 		ops, err := operations(q.Operations)
 		if err != nil {
-			return client.TransactAnswer{}, err
+			return types.TransactAnswer{}, err
 		}
 		done, err := st.Transact(ctx, r, ops)
 		if err != nil {
-			return client.TransactAnswer{}, err
+			return types.TransactAnswer{}, err
 		}
-		answer := client.TransactAnswer{Index: done.Index, Operations: make([]client.OperationAnswer, len(done.Operations))}
+		answer := types.TransactAnswer{Index: done.Index, Operations: make([]types.OperationAnswer, len(done.Operations))}
 		for i, o := range done.Operations {
-			answer.Operations[i] = client.OperationAnswer{Op: q.Operations[i].Op, Path: q.Operations[i].Path, Version: o.Version, Versions: o.Versions}
+			answer.Operations[i] = types.OperationAnswer{Op: q.Operations[i].Op, Path: q.Operations[i].Path, Version: o.Version, Versions: o.Versions}
 		}
 		return answer, nil
 	})
-	routes[client.RouteSecretWatch] = s.watch()
-	routes[client.RoutePolicyPut] = post(s, func(ctx context.Context, r store.Request, q client.Policy) (client.ChangeAnswer, error) {
+	routes[types.RouteSecretWatch] = s.watch()
+	routes[types.RoutePolicyPut] = post(s, func(ctx context.Context, r store.Request, q types.Policy) (types.ChangeAnswer, error) {
 		permissions, err := secret.ParsePermissions(q.Permissions)
 		if err != nil { // only callers that may write policies see this error
-			return client.ChangeAnswer{}, st.RefusePolicy(ctx, r, q.Name, err)
+			return types.ChangeAnswer{}, st.RefusePolicy(ctx, r, q.Name, err)
 		}
 		return changed(st.PutPolicy(ctx, r, secret.Policy{Name: q.Name, SPIFFEID: q.SPIFFEID, Path: q.Path, Permissions: permissions}))
 	})
-	routes[client.RoutePolicyGet] = post(s, func(ctx context.Context, r store.Request, q client.NameRequest) (client.Policy, error) {
+	routes[types.RoutePolicyGet] = post(s, func(ctx context.Context, r store.Request, q types.NameRequest) (types.Policy, error) {
 		p, err := st.GetPolicy(ctx, r, q.Name)
 		return policyAnswer(p), err
 	})
-	routes[client.RoutePolicyDelete] = post(s, func(ctx context.Context, r store.Request, q client.NameRequest) (client.ChangeAnswer, error) {
+	routes[types.RoutePolicyDelete] = post(s, func(ctx context.Context, r store.Request, q types.NameRequest) (types.ChangeAnswer, error) {
 		return changed(st.DeletePolicy(ctx, r, q.Name))
 	})
-	routes[client.RoutePolicyList] = s.listPolicies()
-	routes[client.RoutePolicyCheck] = post(s, func(ctx context.Context, r store.Request, q client.RightsRequest) (client.RightsAnswer, error) {
+	routes[types.RoutePolicyList] = s.listPolicies()
+	routes[types.RoutePolicyCheck] = post(s, func(ctx context.Context, r store.Request, q types.RightsRequest) (types.RightsAnswer, error) {
 		who := r.Caller
 		if q.SPIFFEID != "" {
 			id, err := spiffeid.FromString(q.SPIFFEID)
 			if err != nil {
-				return client.RightsAnswer{}, secret.Invalid("spiffeId", "this is not a SPIFFE id")
+				return types.RightsAnswer{}, secret.Invalid("spiffeId", "this is not a SPIFFE id")
 			}
 			who = s.cfg.Domains.ParseCaller(id.TrustDomain().Name(), id.Path())
 		}
 		rights, err := st.Rights(ctx, r, who, q.Path)
-		answer := client.RightsAnswer{SPIFFEID: who.ID, Role: string(who.Role), Rights: make([]client.Right, len(rights))}
+		answer := types.RightsAnswer{SPIFFEID: who.ID, Role: string(who.Role), Rights: make([]types.Right, len(rights))}
 		for i, right := range rights {
-			answer.Rights[i] = client.Right{Permission: right.Permission.String(), By: right.By}
+			answer.Rights[i] = types.Right{Permission: right.Permission.String(), By: right.By}
 		}
 		return answer, err
 	})
-	routes[client.RouteQuotaPut] = post(s, func(ctx context.Context, r store.Request, q client.Quota) (client.ChangeAnswer, error) {
+	routes[types.RouteQuotaPut] = post(s, func(ctx context.Context, r store.Request, q types.Quota) (types.ChangeAnswer, error) {
 		return changed(st.PutQuota(ctx, r, store.Quota{Prefix: q.Path, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}))
 	})
-	routes[client.RouteQuotaDelete] = post(s, func(ctx context.Context, r store.Request, q client.PathRequest) (client.ChangeAnswer, error) {
+	routes[types.RouteQuotaDelete] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeAnswer, error) {
 		return changed(st.DeleteQuota(ctx, r, q.Path))
 	})
-	routes[client.RouteQuotaList] = post(s, func(ctx context.Context, r store.Request, _ struct{}) (client.QuotasAnswer, error) {
+	routes[types.RouteQuotaList] = post(s, func(ctx context.Context, r store.Request, _ struct{}) (types.QuotasAnswer, error) {
 		list, err := st.ListQuotas(ctx, r)
-		answer := client.QuotasAnswer{Quotas: make([]client.QuotaStatus, len(list))}
+		answer := types.QuotasAnswer{Quotas: make([]types.QuotaStatus, len(list))}
 		for i, q := range list {
-			answer.Quotas[i] = client.QuotaStatus{Quota: client.Quota{Path: q.Prefix, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}, Bytes: q.UsedBytes, Secrets: q.UsedSecrets}
+			answer.Quotas[i] = types.QuotaStatus{Quota: types.Quota{Path: q.Prefix, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}, Bytes: q.UsedBytes, Secrets: q.UsedSecrets}
 		}
 		return answer, err
 	})
-	routes[client.RouteSettings] = s.get(func(ctx context.Context, r store.Request) (int, any, error) {
+	routes[types.RouteSettings] = s.get(func(ctx context.Context, r store.Request) (int, any, error) {
 		settings, err := st.GetSettings(ctx, r)
 		return http.StatusOK, settingsAnswer(settings), err
 	})
-	routes[client.RouteSettingsPut] = post(s, func(ctx context.Context, r store.Request, q client.SettingsRequest) (client.Settings, error) {
+	routes[types.RouteSettingsPut] = post(s, func(ctx context.Context, r store.Request, q types.SettingsRequest) (types.Settings, error) {
 		settings, err := st.PutSettings(ctx, r, store.SettingsChange(q))
 		return settingsAnswer(settings), err
 	})
-	routes[client.RouteCipherEncrypt] = s.transfer(func(ctx context.Context, r store.Request, dst io.Writer, src io.Reader) error {
+	routes[types.RouteCipherEncrypt] = s.transfer(func(ctx context.Context, r store.Request, dst io.Writer, src io.Reader) error {
 		w, err := st.EncryptStream(ctx, r, dst)
 		if err != nil {
 			return err
@@ -129,7 +129,7 @@ func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 		}
 		return w.Close()
 	})
-	routes[client.RouteCipherDecrypt] = s.transfer(func(ctx context.Context, r store.Request, dst io.Writer, src io.Reader) error {
+	routes[types.RouteCipherDecrypt] = s.transfer(func(ctx context.Context, r store.Request, dst io.Writer, src io.Reader) error {
 		opened, err := st.DecryptStream(ctx, r, src)
 		if err != nil {
 			return err
@@ -139,9 +139,9 @@ func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 	for _, action := range s.cfg.Admin.Actions() {
 		routes[action.Route] = s.action(action)
 	}
-	routes[client.RouteSnapshotRestore] = s.restoreLive()
-	routes[client.RouteSnapshotExport] = s.exportSnapshot()
-	routes[client.RouteHealth] = s.health
+	routes[types.RouteSnapshotRestore] = s.restoreLive()
+	routes[types.RouteSnapshotExport] = s.exportSnapshot()
+	routes[types.RouteHealth] = s.health
 }
 
 // A missing or empty list is the usual result of a mistake in the caller. It must not select a default.
@@ -154,9 +154,9 @@ var (
 func (s *Server) changeVersions(
 	change func(context.Context, store.Request, string, []secret.Version) (store.Changed, error),
 ) http.HandlerFunc {
-	return post(s, func(ctx context.Context, r store.Request, q client.VersionsRequest) (client.ChangeAnswer, error) {
+	return post(s, func(ctx context.Context, r store.Request, q types.VersionsRequest) (types.ChangeAnswer, error) {
 		if q.Versions != nil && len(q.Versions) == 0 {
-			return client.ChangeAnswer{}, errNoVersions
+			return types.ChangeAnswer{}, errNoVersions
 		}
 		return changed(change(ctx, r, q.Path, q.Versions))
 	})
@@ -172,7 +172,7 @@ func (s *Server) begin(w http.ResponseWriter, r *http.Request, method string) (s
 	case r.Method != method:
 		w.Header().Set("Allow", method)
 		s.stamp(w, request)
-		send(w, http.StatusMethodNotAllowed, client.Failure{Code: secret.CodeInvalid, Message: "this route takes " + method, Request: request.ID})
+		send(w, http.StatusMethodNotAllowed, types.Failure{Code: secret.CodeInvalid, Message: "this route takes " + method, Request: request.ID})
 	case r.URL.RawQuery != "":
 		s.sendFailure(w, request, secret.Invalid("query", "native routes take none; write it into the body"))
 	case method == http.MethodGet && r.ContentLength != 0:
@@ -288,11 +288,11 @@ func (s *Server) get(operation func(context.Context, store.Request) (int, any, e
 	}
 }
 
-func changed(c store.Changed, err error) (client.ChangeAnswer, error) {
-	return client.ChangeAnswer{Version: c.Version, Versions: c.Versions, Index: c.Index}, err
+func changed(c store.Changed, err error) (types.ChangeAnswer, error) {
+	return types.ChangeAnswer{Version: c.Version, Versions: c.Versions, Index: c.Index}, err
 }
 
-func operations(list []client.Operation) ([]store.Op, error) {
+func operations(list []types.Operation) ([]store.Op, error) {
 	if len(list) > store.MaxOperations { // one too many is enough for a refusal
 		list = list[:store.MaxOperations+1]
 	}
@@ -312,12 +312,12 @@ func operations(list []client.Operation) ([]store.Op, error) {
 	return ops, nil
 }
 
-func metadataAnswer(m store.Metadata) client.MetadataAnswer {
-	answer := client.MetadataAnswer{CurrentVersion: m.Current, OldestVersion: m.Oldest, Created: m.Created, Updated: m.Updated,
+func metadataAnswer(m store.Metadata) types.MetadataAnswer {
+	answer := types.MetadataAnswer{CurrentVersion: m.Current, OldestVersion: m.Oldest, Created: m.Created, Updated: m.Updated,
 		MaxVersions: m.MaxVersions, CASRequired: m.CASRequired, DeleteAfterSeconds: uint64(m.DeleteAfter / time.Second), Custom: m.Custom,
-		Versions: make([]client.VersionAnswer, len(m.Versions)), Index: m.Index}
+		Versions: make([]types.VersionAnswer, len(m.Versions)), Index: m.Index}
 	for i, v := range m.Versions {
-		answer.Versions[i] = client.VersionAnswer{Version: v.Version, Created: v.Created, Destroyed: v.Destroyed}
+		answer.Versions[i] = types.VersionAnswer{Version: v.Version, Created: v.Created, Destroyed: v.Destroyed}
 		answer.Versions[i].Deleted, answer.Versions[i].Expires = known(v.Deleted), known(v.Expires)
 	}
 	return answer
@@ -332,12 +332,12 @@ func known(t time.Time) *time.Time {
 	return &kept
 }
 
-func settingsAnswer(s store.Settings) client.Settings {
-	return client.Settings{MaxVersions: s.MaxVersions, StateLimitBytes: s.StateLimitBytes, WireRecovery: s.WireRecovery, IndexReads: s.IndexReads, Index: s.Index,
-		ArchiveSnapshotSeconds: s.ArchiveSnapshotSeconds, ArchiveDrillSeconds: s.ArchiveDrillSeconds, Retention: client.Retention(s.Retention)}
+func settingsAnswer(s store.Settings) types.Settings {
+	return types.Settings{MaxVersions: s.MaxVersions, StateLimitBytes: s.StateLimitBytes, WireRecovery: s.WireRecovery, IndexReads: s.IndexReads, Index: s.Index,
+		ArchiveSnapshotSeconds: s.ArchiveSnapshotSeconds, ArchiveDrillSeconds: s.ArchiveDrillSeconds, Retention: types.Retention(s.Retention)}
 }
 
-func policyAnswer(p secret.Policy) client.Policy {
+func policyAnswer(p secret.Policy) types.Policy {
 	created, updated := p.CreatedAt, p.UpdatedAt
-	return client.Policy{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: p.Permissions.Names(), Created: &created, Updated: &updated}
+	return types.Policy{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: p.Permissions.Names(), Created: &created, Updated: &updated}
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/admin"
@@ -138,8 +139,8 @@ func newAloneOn(t *testing.T, still *freeze.Counter, prepare func(*api.Server)) 
 	st := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: noKeys{}, Recorder: records, Logger: slog.New(slog.DiscardHandler)})
 	operators := admin.New(admin.Config{Door: st, Custody: struct{ admin.Custody }{}, Backup: struct{ admin.Backup }{}, Members: struct{ admin.Members }{}, Auditor: struct{ admin.Auditor }{}})
 	server := api.New(api.Config{Store: st, Admin: operators, Domains: secret.TrustDomains{Nexus: domain, Pilot: domain}, Logger: slog.New(slog.DiscardHandler), Still: still,
-		Health: func() client.Health {
-			return client.Health{Peer: "alone", Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true}
+		Health: func() types.Health {
+			return types.Health{Peer: "alone", Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true}
 		}})
 	if prepare != nil {
 		prepare(server)
@@ -183,7 +184,7 @@ func refused(t *testing.T, address, what string, config *tls.Config) {
 	// In TLS 1.3, the client completes its handshake before the server has checked its certificate.
 	// It learns of a refusal at its first read.
 	conn.SetDeadline(time.Now().Add(nodetest.Patience))
-	fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", client.RouteHealth)
+	fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", types.RouteHealth)
 	if response, err := http.ReadResponse(bufio.NewReader(conn), nil); err == nil {
 		t.Errorf("%s: answered with %s", what, response.Status)
 	}
@@ -228,7 +229,7 @@ func TestInvariant9Connections(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", client.RouteHealth)
+		fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", types.RouteHealth)
 		if _, err := http.ReadResponse(bufio.NewReader(conn), nil); err != nil {
 			t.Fatal(err)
 		}
@@ -243,7 +244,7 @@ func TestInvariant9Connections(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer plain.Close()
-	fmt.Fprintf(plain, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", client.RouteHealth)
+	fmt.Fprintf(plain, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", types.RouteHealth)
 	if response, err := http.ReadResponse(bufio.NewReader(plain), nil); err == nil && response.StatusCode != http.StatusBadRequest {
 		t.Errorf("plain HTTP: answered with %s", response.Status)
 	}
@@ -269,7 +270,7 @@ func TestInvariant9ConnectionOutlivesSVID(t *testing.T) {
 			}}
 			defer transport.CloseIdleConnections()
 			get := func() (*http.Response, error) {
-				response, err := (&http.Client{Transport: transport}).Get("https://" + a.address + client.RouteHealth)
+				response, err := (&http.Client{Transport: transport}).Get("https://" + a.address + types.RouteHealth)
 				if err == nil {
 					io.Copy(io.Discard, response.Body)
 					response.Body.Close()
@@ -313,7 +314,7 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	ctx := t.Context()
 	calls := map[string]func(*client.Client) error{
-		"read":   func(c *client.Client) error { _, err := c.List(ctx, client.ListRequest{}); return err },
+		"read":   func(c *client.Client) error { _, err := c.List(ctx, types.ListRequest{}); return err },
 		"change": func(c *client.Client) error { _, err := c.Put(ctx, "a", map[string]string{"k": "v"}, nil); return err },
 		"health": func(c *client.Client) error { _, err := c.Health(ctx, 0); return err },
 		"status": func(c *client.Client) error { _, err := c.StatusOf(ctx, 0); return err },
@@ -352,7 +353,7 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 
 // A client that sends slowly, or nothing, holds a connection no longer than the server's
 // timeouts. Other clients are not affected.
-func TestSlowClients(t *testing.T) {
+func TestStalledClientsAreDisconnected(t *testing.T) {
 	t.Parallel()
 	const patience = 2 * time.Second // also for a handshake, on a busy machine
 	a := newAlone(t, func(s *api.Server) { s.SetTimeouts(patience, 2*patience, 2*patience, patience) })
@@ -363,7 +364,7 @@ func TestSlowClients(t *testing.T) {
 		"half a header":    "POST /v1/secrets/get HTTP/1.1\r\nHost: x\r\nContent-Le",
 		"half a body":      "POST /v1/secrets/get HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"path\":",
 		"half a chunk":     "POST /v1/store/secrets HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nff\r\n{",
-		"a whole request":  "GET " + client.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n",
+		"a whole request":  "GET " + types.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n",
 		"no TLS handshake": "",
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -405,7 +406,7 @@ func TestOverload(t *testing.T) {
 		response.Body.Close()
 		return response
 	}
-	hold := func(config *tls.Config) func() { return a.hold(t, config, client.RouteSecretGet) }
+	hold := func(config *tls.Config) func() { return a.hold(t, config, types.RouteSecretGet) }
 	becomes := func(config *tls.Config, route string, status int) {
 		t.Helper()
 		nodetest.Eventually(t, fmt.Sprint(route, " is answered with ", status), func() error {
@@ -421,24 +422,24 @@ func TestOverload(t *testing.T) {
 	}
 	first := hold(greedy)
 	hold(greedy)
-	becomes(greedy, client.RouteSecretGet, http.StatusTooManyRequests)
-	becomes(modest, client.RouteSecretGet, http.StatusServiceUnavailable) // it gets an answer: this peer is sealed
+	becomes(greedy, types.RouteSecretGet, http.StatusTooManyRequests)
+	becomes(modest, types.RouteSecretGet, http.StatusServiceUnavailable) // it gets an answer: this peer is sealed
 	hold(modest)
-	becomes(modest, client.RouteSecretGet, http.StatusTooManyRequests) // all places are taken
+	becomes(modest, types.RouteSecretGet, http.StatusTooManyRequests) // all places are taken
 	operator, _ := issued(t, a.authority, "/spike/pilot/role/superuser", time.Hour)
-	if r := post(operator, client.RouteHealth); r.StatusCode != http.StatusMethodNotAllowed {
+	if r := post(operator, types.RouteHealth); r.StatusCode != http.StatusMethodNotAllowed {
 		t.Fatalf("an operator: %s", r.Status)
 	}
-	if r := post(greedy, client.RouteHealth); r.StatusCode != http.StatusTooManyRequests {
+	if r := post(greedy, types.RouteHealth); r.StatusCode != http.StatusTooManyRequests {
 		t.Fatalf("a route of operators without their role: %s", r.Status)
 	}
 	first()
-	becomes(greedy, client.RouteSecretGet, http.StatusServiceUnavailable)
+	becomes(greedy, types.RouteSecretGet, http.StatusServiceUnavailable)
 }
 
 // Requests whose clients send slowly hold no places. When their memory is used up, the oldest of the
 // identity with the most is ended.
-func TestSlowBodies(t *testing.T) {
+func TestStalledBodiesHoldNoSlot(t *testing.T) {
 	t.Parallel()
 	a := newAlone(t, func(s *api.Server) {
 		s.SetLimits(1, 1, 0, 0)
@@ -453,7 +454,7 @@ func TestSlowBodies(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { conn.Close() })
-		fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n{", client.RouteSecretGet)
+		fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n{", types.RouteSecretGet)
 		held = append(held, conn)
 		nodetest.Eventually(t, "the request is being received", func() error {
 			if s := a.server.Stats(); s.TrafficBytes < min(i+1, 1)*api.ParcelBytes || i == 2 && s.TooSlow == 0 {
@@ -462,7 +463,7 @@ func TestSlowBodies(t *testing.T) {
 			return nil
 		})
 		c := &http.Client{Transport: &http.Transport{TLSClientConfig: honest, DisableKeepAlives: true}}
-		response, err := c.Post("https://"+a.address+client.RouteSecretGet, "application/json", strings.NewReader("{}"))
+		response, err := c.Post("https://"+a.address+types.RouteSecretGet, "application/json", strings.NewReader("{}"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -493,7 +494,7 @@ func TestConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { conn.Close() })
-		fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", client.RouteHealth)
+		fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", types.RouteHealth)
 		response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil || response.StatusCode != http.StatusOK {
 			t.Fatal(response, err)
@@ -553,12 +554,12 @@ func TestRequestLimits(t *testing.T) {
 		t.Errorf("NUL in the target: %s", r.Status)
 	}
 	// A Content-Length above the limit is refused before the body arrives.
-	r, body := ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n", client.RouteSecretPut, api.DefaultBodyLimit+1), nil)
+	r, body := ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n", types.RouteSecretPut, api.DefaultBodyLimit+1), nil)
 	if r.StatusCode != http.StatusRequestEntityTooLarge || !strings.Contains(body, `"too_large"`) {
 		t.Errorf("a body that is too long: %s %s", r.Status, body)
 	}
 	// Without a Content-Length, the body is read only up to the limit, even if it never ends.
-	r, body = ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", client.RouteSecretPut), endless{})
+	r, body = ask(fmt.Sprintf("POST %s HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", types.RouteSecretPut), endless{})
 	if r.StatusCode != http.StatusRequestEntityTooLarge || !r.Close {
 		t.Errorf("a body without end: %s %s", r.Status, body)
 	}
@@ -568,7 +569,7 @@ func TestRequestLimits(t *testing.T) {
 	}
 	// A URL in absolute form selects the same route. A request with two lengths, as used for
 	// smuggling, is refused.
-	if r, _ = ask("GET https://x"+client.RouteHealth+" HTTP/1.1\r\nHost: y\r\n\r\n", nil); r.StatusCode != http.StatusOK {
+	if r, _ = ask("GET https://x"+types.RouteHealth+" HTTP/1.1\r\nHost: y\r\n\r\n", nil); r.StatusCode != http.StatusOK {
 		t.Errorf("absolute form: %s", r.Status)
 	}
 	if r, _ = ask("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nx", nil); r.StatusCode != http.StatusBadRequest {
@@ -591,38 +592,38 @@ func TestNativeSealed(t *testing.T) {
 	c := &http.Client{Transport: &http.Transport{TLSClientConfig: config}}
 	defer c.CloseIdleConnections()
 	for route, body := range map[string]string{
-		client.RouteSecretPut: `{"path":"a","values":{}}`, client.RouteSecretGet: `{"path":"a"}`, client.RouteSecretList: `{}`,
-		client.RouteSecretDelete: `{"path":"a"}`, client.RouteSecretUndelete: `{"path":"a"}`, client.RouteSecretDestroy: `{"path":"a"}`,
-		client.RouteSecretPurge: `{"path":"a"}`, client.RouteSecretMetadata: `{"path":"a"}`, client.RoutePolicyPut: `{"name":"a"}`,
-		client.RoutePolicyGet: `{"name":"a"}`, client.RoutePolicyDelete: `{"name":"a"}`, client.RoutePolicyList: `{}`, client.RoutePolicyCheck: `{"path":"a"}`,
-		client.RouteQuotaPut: `{"path":"a","maxSecrets":1}`, client.RouteQuotaDelete: `{"path":"a"}`, client.RouteQuotaList: `{}`,
+		types.RouteSecretPut: `{"path":"a","values":{}}`, types.RouteSecretGet: `{"path":"a"}`, types.RouteSecretList: `{}`,
+		types.RouteSecretDelete: `{"path":"a"}`, types.RouteSecretUndelete: `{"path":"a"}`, types.RouteSecretDestroy: `{"path":"a"}`,
+		types.RouteSecretPurge: `{"path":"a"}`, types.RouteSecretMetadata: `{"path":"a"}`, types.RoutePolicyPut: `{"name":"a"}`,
+		types.RoutePolicyGet: `{"name":"a"}`, types.RoutePolicyDelete: `{"name":"a"}`, types.RoutePolicyList: `{}`, types.RoutePolicyCheck: `{"path":"a"}`,
+		types.RouteQuotaPut: `{"path":"a","maxSecrets":1}`, types.RouteQuotaDelete: `{"path":"a"}`, types.RouteQuotaList: `{}`,
 	} {
 		response, err := c.Post("https://"+a.address+route, "application/json", strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
 		}
-		var failure client.Failure
+		var failure types.Failure
 		err = json.NewDecoder(response.Body).Decode(&failure)
 		response.Body.Close()
 		if err != nil || response.StatusCode != http.StatusServiceUnavailable || failure.Code != secret.CodeSealed ||
-			response.Header.Get("Retry-After") != "1" || failure.Request != response.Header.Get(client.HeaderRequestID) {
+			response.Header.Get("Retry-After") != "1" || failure.Request != response.Header.Get(types.HeaderRequestID) {
 			t.Errorf("%s: %s %+v %v", route, response.Status, failure, err)
 		}
 	}
 	for given, want := range map[string]int{"1": http.StatusServiceUnavailable, "0": http.StatusBadRequest, "-1": http.StatusBadRequest,
 		"1s": http.StatusBadRequest, "99999999999": http.StatusBadRequest} {
-		r, err := http.NewRequest(http.MethodPost, "https://"+a.address+client.RouteSecretGet, strings.NewReader(`{"path":"a"}`))
+		r, err := http.NewRequest(http.MethodPost, "https://"+a.address+types.RouteSecretGet, strings.NewReader(`{"path":"a"}`))
 		if err != nil {
 			t.Fatal(err)
 		}
-		r.Header.Set(client.HeaderTimeout, given)
+		r.Header.Set(types.HeaderTimeout, given)
 		response, err := c.Do(r)
 		if err != nil {
 			t.Fatal(err)
 		}
 		response.Body.Close()
 		if response.StatusCode != want {
-			t.Errorf("%s: %s: %s", client.HeaderTimeout, given, response.Status)
+			t.Errorf("%s: %s: %s", types.HeaderTimeout, given, response.Status)
 		}
 	}
 }
@@ -648,16 +649,16 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		sent := bytes.Clone(body)
-		var put client.PutRequest
+		var put types.PutRequest
 		err := api.Decode(body, &put)
 		if !bytes.Equal(body, sent) {
 			t.Fatal("the body was changed")
 		}
-		var versions client.VersionsRequest
+		var versions types.VersionsRequest
 		api.Decode(body, &versions)
-		var policy client.Policy
+		var policy types.Policy
 		api.Decode(body, &policy)
-		var transaction client.TransactRequest
+		var transaction types.TransactRequest
 		api.Decode(body, &transaction)
 		if err != nil {
 			if secret.CodeOf(err) != secret.CodeInvalid {
@@ -674,7 +675,7 @@ func FuzzDecode(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		var second client.PutRequest
+		var second types.PutRequest
 		if err := api.Decode(again, &second); err != nil {
 			t.Fatalf("%s decoded to %s, which is refused: %v", body, again, err)
 		}
@@ -747,7 +748,7 @@ func FuzzParseWriteID(f *testing.F) {
 			return
 		}
 		id, index, _ := strings.Cut(s, ".")
-		index, retry := strings.CutSuffix(index, client.WriteIDRetry)
+		index, retry := strings.CutSuffix(index, types.WriteIDRetry)
 		if w.ID == ([16]byte{}) || w.Retry != retry || retry && w.Index == 0 || fmt.Sprintf("%x", w.ID) != strings.ToLower(id) || fmt.Sprint(w.Index) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
 			t.Fatalf("%q was read as %+v", s, w)
 		}

@@ -3,7 +3,7 @@ package api
 import (
 	"strconv"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -15,15 +15,15 @@ import (
 func decodePlain(body []byte, v any) bool {
 	p := plain{body}
 	switch v := v.(type) {
-	case *client.GetRequest:
-		var q client.GetRequest
+	case *types.GetRequest:
+		var q types.GetRequest
 		ok := p.skip(`{"path":`) && p.text(&q.Path) && (!p.skip(`,"version":`) || p.number(&q.Version)) && p.end()
 		if ok {
 			*v = q
 		}
 		return ok
-	case *client.PutRequest:
-		q := client.PutRequest{Values: secret.Values{}}
+	case *types.PutRequest:
+		q := types.PutRequest{Values: secret.Values{}}
 		ok := p.skip(`{"path":`) && p.text(&q.Path) && p.skip(`,"values":{`) && p.values(q.Values) && p.end()
 		if ok {
 			*v = q
@@ -99,7 +99,7 @@ func (p *plain) values(values secret.Values) bool {
 
 // encodePlain returns the JSON of an answer without bytes. Its values must be compact JSON, as the store
 // returns them.
-func encodePlain(a client.SecretAnswer) ([]byte, bool) {
+func encodePlain(a types.SecretAnswer) ([]byte, bool) {
 	if len(a.Values) == 0 || len(a.Binary) > 0 {
 		return nil, false
 	}

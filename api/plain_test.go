@@ -13,14 +13,15 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
 var (
-	plainGet = client.GetRequest{Path: "tenants/acme/db/creds"}
-	plainPut = client.PutRequest{Path: "tenants/acme/db/creds", Values: secret.Texts(map[string]string{"user": "app", "password": strings.Repeat("x", 256)})}
-	plainGot = client.SecretAnswer{Values: json.RawMessage(`{"password":"x","user":"app"}`), Version: 3, Created: time.Unix(1, 2).UTC(), Index: 4}
+	plainGet = types.GetRequest{Path: "tenants/acme/db/creds"}
+	plainPut = types.PutRequest{Path: "tenants/acme/db/creds", Values: secret.Texts(map[string]string{"user": "app", "password": strings.Repeat("x", 256)})}
+	plainGot = types.SecretAnswer{Values: json.RawMessage(`{"password":"x","user":"app"}`), Version: 3, Created: time.Unix(1, 2).UTC(), Index: 4}
 )
 
 // The requests that clients send most, and the answers, do not pass through encoding/json. That would take
@@ -33,9 +34,9 @@ func TestPlainFormsAreKnown(t *testing.T) {
 		most float64
 		do   func() error
 	}{
-		"get":              {2, func() error { return api.Decode(get, new(client.GetRequest)) }},
-		"get of a version": {2, func() error { return api.Decode(old, new(client.GetRequest)) }},
-		"put":              {14, func() error { return api.Decode(put, new(client.PutRequest)) }},
+		"get":              {2, func() error { return api.Decode(get, new(types.GetRequest)) }},
+		"get of a version": {2, func() error { return api.Decode(old, new(types.GetRequest)) }},
+		"put":              {14, func() error { return api.Decode(put, new(types.PutRequest)) }},
 		"answer":           {2, func() error { _, err := api.Marshal(plainGot); return err }},
 	} {
 		var err error
@@ -52,7 +53,7 @@ func sent(t *testing.T, call func(*client.Client)) []byte {
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		last.Store(body)
-		w.Header().Set(client.HeaderIndex, "1")
+		w.Header().Set(types.HeaderIndex, "1")
 		io.WriteString(w, `{"values":{}}`)
 	}))
 	defer server.Close()
@@ -74,7 +75,7 @@ func FuzzPlainRequests(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		spaced := append(bytes.Clone(body), '\n')
-		for _, v := range [][2]any{{new(client.GetRequest), new(client.GetRequest)}, {new(client.PutRequest), new(client.PutRequest)}} {
+		for _, v := range [][2]any{{new(types.GetRequest), new(types.GetRequest)}, {new(types.PutRequest), new(types.PutRequest)}} {
 			err, general := api.Decode(body, v[0]), api.Decode(spaced, v[1])
 			if (err == nil) != (general == nil) || err == nil && !reflect.DeepEqual(v[0], v[1]) {
 				t.Fatalf("%q: %+v, %v; with white space: %+v, %v", body, v[0], err, v[1], general)
@@ -102,11 +103,11 @@ func FuzzPlainAnswers(f *testing.F) {
 		if err != nil {
 			return
 		}
-		answer := client.SecretAnswer{Version: secret.Version(version), Created: time.Unix(0, created).UTC(), Index: index}
+		answer := types.SecretAnswer{Version: secret.Version(version), Created: time.Unix(0, created).UTC(), Index: index}
 		if answer.Values, answer.Binary, err = secret.ParsePlaintext(stored); err != nil {
 			t.Fatal(err)
 		}
-		type unknown client.SecretAnswer // has no plain form
+		type unknown types.SecretAnswer // has no plain form
 		got, err := api.Marshal(answer)
 		want, generalErr := api.Marshal(unknown(answer))
 		if err != nil || generalErr != nil || !bytes.Equal(got, want) {
@@ -119,8 +120,8 @@ func BenchmarkJSON(b *testing.B) {
 	get, _ := json.Marshal(plainGet)
 	put, _ := json.Marshal(plainPut)
 	for name, do := range map[string]func() error{
-		"get":    func() error { return api.Decode(get, new(client.GetRequest)) },
-		"put":    func() error { return api.Decode(put, new(client.PutRequest)) },
+		"get":    func() error { return api.Decode(get, new(types.GetRequest)) },
+		"put":    func() error { return api.Decode(put, new(types.PutRequest)) },
 		"answer": func() error { _, err := api.Marshal(plainGot); return err },
 	} {
 		b.Run(name, func(b *testing.B) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -26,11 +27,11 @@ func TestUsualRequestsAvoidNetHTTP(t *testing.T) {
 		"get":       func() { c.Get(t.Context(), "a/b", 0) },
 		"put":       func() { c.Put(t.Context(), "a/b", map[string]string{"k": "v"}, new(secret.Version)) },
 		"delete":    func() { c.Delete(t.Context(), "a/b") },
-		"list":      func() { c.List(t.Context(), client.ListRequest{}) },
+		"list":      func() { c.List(t.Context(), types.ListRequest{}) },
 		"policies":  func() { c.ListPolicies(t.Context()) },
-		"wire get":  func() { c.Wire(t.Context(), client.WireSecrets, "get", map[string]string{"path": "a/b"}, nil) },
-		"wire put":  func() { c.Wire(t.Context(), client.WireSecrets, "", map[string]string{"path": "a/b"}, nil) },
-		"wire list": func() { c.Wire(t.Context(), client.WireSecrets, "list", struct{}{}, nil) },
+		"wire get":  func() { c.Wire(t.Context(), types.WireSecrets, "get", map[string]string{"path": "a/b"}, nil) },
+		"wire put":  func() { c.Wire(t.Context(), types.WireSecrets, "", map[string]string{"path": "a/b"}, nil) },
+		"wire list": func() { c.Wire(t.Context(), types.WireSecrets, "list", struct{}{}, nil) },
 	}
 	for name, request := range usual {
 		before := own.Load()

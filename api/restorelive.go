@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/store"
 )
 
@@ -33,7 +33,7 @@ func (s *Server) restoreLive() http.HandlerFunc {
 			s.sendFailure(w, request, err)
 			return
 		}
-		var q client.RestoreArchiveRequest
+		var q types.RestoreArchiveRequest
 		if err := decode(body, &q); err != nil {
 			s.sendFailure(w, request, err)
 			return
@@ -44,7 +44,7 @@ func (s *Server) restoreLive() http.HandlerFunc {
 		_ = l.control.SetReadDeadline(time.Time{}) // the whole request has been read
 		plan, err := l.run(ctx, q)
 		if err == nil {
-			l.send(client.RestoreLine{Plan: &plan})
+			l.send(types.RestoreLine{Plan: &plan})
 			return
 		}
 		if !l.begun {
@@ -54,7 +54,7 @@ func (s *Server) restoreLive() http.HandlerFunc {
 		}
 		e, _ := lookup(err)
 		s.logInternal(request.ID, e)
-		l.send(client.RestoreLine{Failure: &client.Failure{Code: e.Code, Message: e.Error(), Reason: e.Reason, Request: request.ID}})
+		l.send(types.RestoreLine{Failure: &types.Failure{Code: e.Code, Message: e.Error(), Reason: e.Reason, Request: request.ID}})
 	}
 }
 
@@ -68,10 +68,10 @@ type restoreLines struct {
 }
 
 // run restores the archive in another goroutine, and sends the progress in the meantime.
-func (l *restoreLines) run(ctx context.Context, q client.RestoreArchiveRequest) (plan client.RestorePlan, err error) {
+func (l *restoreLines) run(ctx context.Context, q types.RestoreArchiveRequest) (plan types.RestorePlan, err error) {
 	var mu sync.Mutex // guards step
-	var step client.RestoreLine
-	tell := func(s client.RestoreLine) {
+	var step types.RestoreLine
+	tell := func(s types.RestoreLine) {
 		mu.Lock()
 		defer mu.Unlock()
 		step = s
@@ -83,7 +83,7 @@ func (l *restoreLines) run(ctx context.Context, q client.RestoreArchiveRequest) 
 	}()
 	tick := time.NewTicker(restoreTells)
 	defer tick.Stop()
-	var told client.RestoreLine
+	var told types.RestoreLine
 	last := time.Now()
 	for {
 		select {
@@ -102,7 +102,7 @@ func (l *restoreLines) run(ctx context.Context, q client.RestoreArchiveRequest) 
 }
 
 // send sends a line. If the client has gone, the request's context ends, so errors are ignored.
-func (l *restoreLines) send(line client.RestoreLine) {
+func (l *restoreLines) send(line types.RestoreLine) {
 	_ = l.control.SetWriteDeadline(time.Now().Add(writeTimeout))
 	if !l.begun {
 		l.begun = true

@@ -16,7 +16,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/admin"
 	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/freeze"
@@ -35,7 +35,7 @@ type Config struct {
 	// BodyLimit is the largest request body in bytes. 0 means DefaultBodyLimit.
 	BodyLimit int64
 	// Health returns the state of this peer.
-	Health func() client.Health
+	Health func() types.Health
 	// Draining, if set, reports the progress of a drain. With leaving, the server still answers,
 	// but closes each connection after its answer. With closed, it refuses all requests except
 	// those for the routes of operators.
@@ -102,20 +102,20 @@ func New(cfg Config) *Server {
 // net/http.
 var (
 	usualRequests = []string{
-		"POST " + client.RouteSecretGet, "POST " + client.RouteSecretPut, "POST " + client.RouteSecretTransact,
-		"POST " + client.RouteSecretList, "POST " + client.RouteSecretDelete, "POST " + client.RouteSecretUndelete,
-		"POST " + client.RouteSecretDestroy, "POST " + client.RouteSecretPurge,
-		"POST " + client.RouteSecretMetadata, "POST " + client.RouteMetadataPut,
-		"POST " + client.RoutePolicyGet, "POST " + client.RoutePolicyPut, "POST " + client.RoutePolicyDelete,
-		"POST " + client.RoutePolicyList, "POST " + client.RoutePolicyCheck,
-		"POST " + client.RouteQuotaPut, "POST " + client.RouteQuotaDelete, "POST " + client.RouteQuotaList,
-		"POST " + client.WireSecrets, "POST " + client.WireSecrets + "?action=get", "POST " + client.WireSecrets + "?action=list",
-		"POST " + client.WireSecrets + "?action=delete", "POST " + client.WireSecrets + "?action=undelete",
-		"POST " + client.WireMetadata + "?action=get", "POST " + client.WireEncrypt, "POST " + client.WireDecrypt,
-		"GET " + client.RouteHealth,
+		"POST " + types.RouteSecretGet, "POST " + types.RouteSecretPut, "POST " + types.RouteSecretTransact,
+		"POST " + types.RouteSecretList, "POST " + types.RouteSecretDelete, "POST " + types.RouteSecretUndelete,
+		"POST " + types.RouteSecretDestroy, "POST " + types.RouteSecretPurge,
+		"POST " + types.RouteSecretMetadata, "POST " + types.RouteMetadataPut,
+		"POST " + types.RoutePolicyGet, "POST " + types.RoutePolicyPut, "POST " + types.RoutePolicyDelete,
+		"POST " + types.RoutePolicyList, "POST " + types.RoutePolicyCheck,
+		"POST " + types.RouteQuotaPut, "POST " + types.RouteQuotaDelete, "POST " + types.RouteQuotaList,
+		"POST " + types.WireSecrets, "POST " + types.WireSecrets + "?action=get", "POST " + types.WireSecrets + "?action=list",
+		"POST " + types.WireSecrets + "?action=delete", "POST " + types.WireSecrets + "?action=undelete",
+		"POST " + types.WireMetadata + "?action=get", "POST " + types.WireEncrypt, "POST " + types.WireDecrypt,
+		"GET " + types.RouteHealth,
 	}
-	usualHeaders = []string{client.HeaderTimeout, client.HeaderWriteID, client.HeaderIdempotencyKey, client.HeaderIndex,
-		client.HeaderConsistency, client.HeaderToken}
+	usualHeaders = []string{types.HeaderTimeout, types.HeaderWriteID, types.HeaderIdempotencyKey, types.HeaderIndex,
+		types.HeaderConsistency, types.HeaderToken}
 )
 
 // Longest times for a client to send a request and to receive the answer. Streams have their
@@ -290,13 +290,13 @@ func (s *Server) answer(w *observed, r *http.Request, handler http.HandlerFunc, 
 // within returns r's context, limited by the timeout that the client sent. Work that takes
 // longer is cancelled, and the client gets an error while it still waits.
 func within(r *http.Request) (context.Context, context.CancelFunc, error) {
-	header := r.Header.Get(client.HeaderTimeout)
+	header := r.Header.Get(types.HeaderTimeout)
 	if header == "" {
 		return r.Context(), func() {}, nil
 	}
 	ms, err := strconv.ParseUint(header, 10, 31)
 	if err != nil || ms == 0 {
-		return nil, nil, secret.Invalid(client.HeaderTimeout, "it is not a number of milliseconds")
+		return nil, nil, secret.Invalid(types.HeaderTimeout, "it is not a number of milliseconds")
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), time.Duration(ms)*time.Millisecond)
 	return ctx, cancel, nil
@@ -312,12 +312,12 @@ func (s *Server) draining() (leaving, closed bool) {
 // describes reports whether r is for a route that only returns the state of the peer.
 func describes(r *http.Request) bool {
 	path := r.URL.EscapedPath()
-	return path == client.RouteHealth || path == client.RouteStatus
+	return path == types.RouteHealth || path == types.RouteStatus
 }
 
-var errRemoved = &secret.Error{Code: secret.CodeUnavailable, Message: "this peer was removed from the cluster: stop it, or ask another", Reason: client.ReasonRemoved}
+var errRemoved = &secret.Error{Code: secret.CodeUnavailable, Message: "this peer was removed from the cluster: stop it, or ask another", Reason: types.ReasonRemoved}
 
-var errDraining = &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is being drained; ask another", Reason: client.ReasonDraining}
+var errDraining = &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is being drained; ask another", Reason: types.ReasonDraining}
 
 // open authenticates r and gives it an id. It also reads the headers that concern writes and
 // consistency. It sends no answer: the caller reports the error.
@@ -325,8 +325,8 @@ func (s *Server) open(w http.ResponseWriter, r *http.Request) (store.Request, er
 	var id [12]byte
 	rand.Read(id[:])
 	request := store.Request{ID: hex.EncodeToString(id[:])}
-	w.Header().Set(client.HeaderRequestID, request.ID)
-	w.Header().Set(client.HeaderIndex, strconv.FormatUint(s.cfg.Store.Index(), 10))
+	w.Header().Set(types.HeaderRequestID, request.ID)
+	w.Header().Set(types.HeaderIndex, strconv.FormatUint(s.cfg.Store.Index(), 10))
 	if r.TLS == nil {
 		return request, errNoIdentity
 	}
@@ -351,17 +351,17 @@ func (s *Server) open(w http.ResponseWriter, r *http.Request) (store.Request, er
 
 // consistency returns how recent the state must be for a read.
 func consistency(h http.Header) (store.Consistency, string, error) {
-	token := h.Get(client.HeaderToken)
-	switch h.Get(client.HeaderConsistency) {
-	case "", client.Linearizable:
+	token := h.Get(types.HeaderToken)
+	switch h.Get(types.HeaderConsistency) {
+	case "", types.Linearizable:
 		return store.Linearizable, "", nil
-	case client.AtIndex:
+	case types.AtIndex:
 		if token == "" {
-			return 0, "", secret.Invalid(client.HeaderToken, "reads of level index need the token of an earlier answer")
+			return 0, "", secret.Invalid(types.HeaderToken, "reads of level index need the token of an earlier answer")
 		}
 		return store.AtIndex, token, nil
 	}
-	return 0, "", secret.Invalid(client.HeaderConsistency, "it is neither linearizable nor index")
+	return 0, "", secret.Invalid(types.HeaderConsistency, "it is neither linearizable nor index")
 }
 
 // stamp adds an index token for the answer, if the caller was authenticated.
@@ -370,32 +370,32 @@ func (s *Server) stamp(w http.ResponseWriter, r store.Request) {
 		return
 	}
 	if token := s.cfg.Store.Token(*r.Seen); token != "" {
-		w.Header().Set(client.HeaderToken, token)
+		w.Header().Set(types.HeaderToken, token)
 	}
 }
 
 var errNoIdentity = &secret.Error{Code: secret.CodeDenied, Message: "the connection has no SVID"}
 
-var errSVIDEnded = &secret.Error{Code: secret.CodeDenied, Reason: client.ReasonSVIDEnded, Message: "the SVID of this connection has ended; connect again with a new one"}
+var errSVIDEnded = &secret.Error{Code: secret.CodeDenied, Reason: types.ReasonSVIDEnded, Message: "the SVID of this connection has ended; connect again with a new one"}
 
 // writeID returns the id that makes retries of a request harmless. It comes from the header of
 // SPIKE HA's clients, or from an idempotency key and an index.
 func writeID(h http.Header) (store.WriteID, error) {
-	keys := h.Values(client.HeaderIdempotencyKey)
-	switch own := h.Get(client.HeaderWriteID); {
+	keys := h.Values(types.HeaderIdempotencyKey)
+	switch own := h.Get(types.HeaderWriteID); {
 	case len(keys) == 0:
 		return parseWriteID(own)
 	case own != "":
-		return store.WriteID{}, secret.Invalid(client.HeaderIdempotencyKey, "a request has one, or a "+client.HeaderWriteID+", not both")
+		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey, "a request has one, or a "+types.HeaderWriteID+", not both")
 	}
-	return parseKey(keys[0], h.Values(client.HeaderIndex))
+	return parseKey(keys[0], h.Values(types.HeaderIndex))
 }
 
 const maxKeyBytes = 128
 
 func parseKey(key string, index []string) (store.WriteID, error) {
 	if key == "" || len(key) > maxKeyBytes || strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' }) {
-		return store.WriteID{}, secret.Invalid(client.HeaderIdempotencyKey, "it is not 1 to 128 printable ASCII characters")
+		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey, "it is not 1 to 128 printable ASCII characters")
 	}
 	sum := sha256.Sum256([]byte("spike idempotency key\x00" + key)) // the store binds it to the caller
 	w := store.WriteID{ID: [16]byte(sum[:16]), Keyed: true}
@@ -404,7 +404,7 @@ func parseKey(key string, index []string) (store.WriteID, error) {
 	}
 	var err error
 	if w.Index, err = strconv.ParseUint(index[0], 10, 64); err != nil || len(index) > 1 {
-		return store.WriteID{}, secret.Invalid(client.HeaderIndex, "it is not an index that an answer carried")
+		return store.WriteID{}, secret.Invalid(types.HeaderIndex, "it is not an index that an answer carried")
 	}
 	return w, nil
 }
@@ -415,17 +415,17 @@ func parseWriteID(header string) (store.WriteID, error) {
 	}
 	id, index, _ := strings.Cut(header, ".")
 	var w store.WriteID
-	index, w.Retry = strings.CutSuffix(index, client.WriteIDRetry)
+	index, w.Retry = strings.CutSuffix(index, types.WriteIDRetry)
 	n, err := hex.Decode(w.ID[:], []byte(id[:min(len(id), 2*len(w.ID))]))
 	if err != nil || n != len(w.ID) || len(id) != 2*len(w.ID) || w.ID == ([16]byte{}) {
-		return store.WriteID{}, secret.Invalid(client.HeaderWriteID, "it is not 32 hexadecimal digits, a dot and an index")
+		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "it is not 32 hexadecimal digits, a dot and an index")
 	}
 	if w.Index, err = strconv.ParseUint(index, 10, 64); err != nil {
-		return store.WriteID{}, secret.Invalid(client.HeaderWriteID, "it is not 32 hexadecimal digits, a dot and an index")
+		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "it is not 32 hexadecimal digits, a dot and an index")
 	}
 	// This peer's own index would admit a retry whose result is already forgotten.
 	if w.Retry && w.Index == 0 {
-		return store.WriteID{}, secret.Invalid(client.HeaderWriteID, "a retry needs an index that was answered before the first attempt")
+		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "a retry needs an index that was answered before the first attempt")
 	}
 	return w, nil
 }

@@ -8,7 +8,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/policy"
 	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
@@ -129,7 +129,7 @@ func (v *wireValues) UnmarshalJSON(object []byte) error {
 func (s *Server) wireRoutes() http.HandlerFunc {
 	st := s.cfg.Store
 	routes := map[string]http.HandlerFunc{
-		client.WireSecrets: wire(s, func(ctx context.Context, r store.Request, q wirePut) (failed, error) {
+		types.WireSecrets: wire(s, func(ctx context.Context, r store.Request, q wirePut) (failed, error) {
 			if !q.Values.isGiven {
 				return failed{}, errNoValues
 			}
@@ -141,7 +141,7 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			_, err := st.PutSecret(ctx, r, q.Path, q.Values.texts, nil)
 			return failed{}, err
 		}),
-		client.WireSecrets + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireData, error) {
+		types.WireSecrets + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireData, error) {
 			v, err := st.GetSecret(ctx, r, q.Path, wireNumber(q.Version))
 			if err != nil {
 				return wireData{}, err
@@ -149,23 +149,23 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			data, err := wireTexts(v.JSON)
 			return wireData{Data: data}, err
 		}),
-		client.WireSecrets + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
+		types.WireSecrets + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
 			_, err := st.DeleteVersions(ctx, r, q.Path, wireNumbers(q.Versions))
 			return failed{}, err
 		}),
-		client.WireSecrets + "?action=undelete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
+		types.WireSecrets + "?action=undelete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
 			_, err := st.UndeleteVersions(ctx, r, q.Path, wireNumbers(q.Versions))
 			return failed{}, err
 		}),
-		client.WireSecrets + "?action=list": s.listAll(),
-		client.WireMetadata + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireMetadata, error) {
+		types.WireSecrets + "?action=list": s.listAll(),
+		types.WireMetadata + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireMetadata, error) {
 			m, err := st.GetMetadata(ctx, r, q.Path, wireNumber(q.Version))
 			return toWireMetadata(m), err
 		}),
-		client.WirePolicy: wire(s, func(ctx context.Context, r store.Request, q wirePolicyPut) (failed, error) {
+		types.WirePolicy: wire(s, func(ctx context.Context, r store.Request, q wirePolicyPut) (failed, error) {
 			return failed{}, s.wirePutPolicy(ctx, r, q)
 		}),
-		client.WirePolicy + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wireID) (wirePolicy, error) {
+		types.WirePolicy + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wireID) (wirePolicy, error) {
 			p, err := st.GetPolicy(ctx, r, q.ID)
 			if err != nil {
 				return wirePolicy{}, err
@@ -173,20 +173,20 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			return wirePolicy{Name: p.Name, SPIFFEID: policy.ToWire(p.SPIFFEID), Path: policy.ToWire(p.Path),
 				Permissions: p.Permissions.Names(), Created: p.CreatedAt, Updated: p.UpdatedAt}, nil
 		}),
-		client.WirePolicy + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireID) (failed, error) {
+		types.WirePolicy + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireID) (failed, error) {
 			_, err := st.DeletePolicy(ctx, r, q.ID)
 			return failed{}, err
 		}),
-		client.WirePolicy + "?action=list": wire(s, func(ctx context.Context, r store.Request, q wireFilter) (wirePolicies, error) {
+		types.WirePolicy + "?action=list": wire(s, func(ctx context.Context, r store.Request, q wireFilter) (wirePolicies, error) {
 			list, err := st.ListPolicies(ctx, r)
 			if err != nil {
 				return wirePolicies{}, err
 			}
 			return wirePolicies{Policies: filter(list, q)}, nil
 		}),
-		client.WireEncrypt: s.cipher(s.encryptJSON(), s.encryptStream),
-		client.WireDecrypt: s.cipher(s.decryptJSON(), s.decryptStream),
-		client.WireVerify: wire(s, func(ctx context.Context, r store.Request, q wireVerify) (wireHash, error) {
+		types.WireEncrypt: s.cipher(s.encryptJSON(), s.encryptStream),
+		types.WireDecrypt: s.cipher(s.decryptJSON(), s.decryptStream),
+		types.WireVerify: wire(s, func(ctx context.Context, r store.Request, q wireVerify) (wireHash, error) {
 			plain, err := st.Verify(ctx, r, q.Nonce, q.Ciphertext)
 			if err != nil {
 				return wireHash{}, err
@@ -195,7 +195,7 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			sum := sha256.Sum256(plain)
 			return wireHash{Hash: hex.EncodeToString(sum[:])}, nil
 		}),
-		client.WireRecover: wire(s, func(ctx context.Context, r store.Request, _ struct{}) (wireShards, error) {
+		types.WireRecover: wire(s, func(ctx context.Context, r store.Request, _ struct{}) (wireShards, error) {
 			shares, err := s.cfg.Admin.RecoveryShares(ctx, r)
 			if err != nil {
 				return wireShards{}, err
@@ -207,15 +207,15 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			}
 			return answer, nil
 		}),
-		client.WireRestore: wire(s, func(ctx context.Context, r store.Request, q wireShard) (wireProgress, error) {
+		types.WireRestore: wire(s, func(ctx context.Context, r store.Request, q wireShard) (wireProgress, error) {
 			defer clear(q.Shard)
-			p, err := s.cfg.Admin.Restore(ctx, r, client.RestoreRequest{Index: q.ID, Share: q.Shard})
+			p, err := s.cfg.Admin.Restore(ctx, r, types.RestoreRequest{Index: q.ID, Share: q.Shard})
 			return wireProgress{Collected: p.Collected, Remaining: p.Remaining, Restored: p.Restored}, err
 		}),
 	}
 	return func(w http.ResponseWriter, r *http.Request) {
 		path := r.URL.EscapedPath()
-		sealable := path != client.WireRecover && path != client.WireRestore
+		sealable := path != types.WireRecover && path != types.WireRestore
 		if sealable && s.cfg.Store.Sealed() {
 			request, err := s.open(w, r)
 			if err == nil {

@@ -19,7 +19,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -34,7 +34,7 @@ const calm = 3 * time.Second
 // The transcripts in testdata show the SPIKE protocol and the native API, request by request
 // (testdata/README.md describes their format). A bare HTTP client plays them, so that no retry
 // of the Go client can hide a mistake.
-func TestWire(t *testing.T) {
+func TestSlowWire(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions, cfg.Heartbeat = 3, calm }})
 	leader := c.Leader()
@@ -61,7 +61,7 @@ func TestWire(t *testing.T) {
 }
 
 // All routes without keys, and the return of the keys by recovery shares.
-func TestWireSealed(t *testing.T) {
+func TestSlowWireSealed(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Heartbeat, cfg.WireRecovery = calm, true
@@ -137,16 +137,16 @@ func health(p *player, status int) {
 	for i := range 3 {
 		nodetest.Eventually(p.t, fmt.Sprintf("health %d of peer %d", status, i+1), func() error {
 			status := status
-			response, err := p.client("other").Get(p.c.Address(i) + client.RouteHealth)
+			response, err := p.client("other").Get(p.c.Address(i) + types.RouteHealth)
 			if err != nil {
 				return err
 			}
 			defer response.Body.Close()
-			var h client.Health
+			var h types.Health
 			if err := json.NewDecoder(response.Body).Decode(&h); err != nil {
 				return err
 			}
-			want := client.Health{Peer: fmt.Sprint("nexus-", i+1), Formed: true, Current: true, Initialised: status != http.StatusNotImplemented,
+			want := types.Health{Peer: fmt.Sprint("nexus-", i+1), Formed: true, Current: true, Initialised: status != http.StatusNotImplemented,
 				Sealed: status != http.StatusOK, Leader: h.Leader, LeaderKnown: true, Version: version.Release}
 			if status == http.StatusOK && !h.Leader {
 				status = 473
@@ -173,7 +173,7 @@ func TestWireRecoveryIsOffByDefault(t *testing.T) {
 func empty(t *testing.T, c *nodetest.Cluster) {
 	t.Helper()
 	su, ctx := c.Client(nodetest.Role("superuser")), context.Background()
-	list, err := su.List(ctx, client.ListRequest{})
+	list, err := su.List(ctx, types.ListRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/freeze"
 )
 
@@ -45,7 +45,7 @@ func TestRequestsFromBeforeAStandstill(t *testing.T) {
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
-	for _, path := range []string{client.RouteSecretPurge, client.WireSecrets + "?action=delete", client.RouteSecretWatch} {
+	for _, path := range []string{types.RouteSecretPurge, types.WireSecrets + "?action=delete", types.RouteSecretWatch} {
 		old := dial()
 		if reason, closes := ask(old, path); reason == "stood_still" || closes {
 			t.Fatalf("%s: before anything happened: %q, connection closed %t", path, reason, closes)

@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/connlimit"
 	"github.com/spike-ha/spike-ha/internal/measure"
 )
@@ -51,9 +51,9 @@ var routeNames = [routes]string{
 }
 
 var nativeRoutes = map[string]route{
-	client.RouteSecretGet: routeRead, client.RouteSecretList: routeRead, client.RouteSecretMetadata: routeRead,
-	client.RouteSecretWatch: routeWatch, client.RouteHealth: routeHealth,
-	client.RouteCipherEncrypt: routeCipher, client.RouteCipherDecrypt: routeCipher,
+	types.RouteSecretGet: routeRead, types.RouteSecretList: routeRead, types.RouteSecretMetadata: routeRead,
+	types.RouteSecretWatch: routeWatch, types.RouteHealth: routeHealth,
+	types.RouteCipherEncrypt: routeCipher, types.RouteCipherDecrypt: routeCipher,
 }
 
 // routeOf returns the group of r. native is set if r is for a native route.
@@ -64,7 +64,7 @@ func routeOf(r *http.Request, native bool) route {
 			return known
 		}
 		switch {
-		case strings.HasPrefix(path, client.RoutesOfOperators):
+		case strings.HasPrefix(path, types.RoutesOfOperators):
 			return routeSys
 		case strings.HasPrefix(path, routesOfPolicies):
 			return routePolicy
@@ -72,18 +72,18 @@ func routeOf(r *http.Request, native bool) route {
 		return routeWrite
 	}
 	switch path {
-	case client.WireSecrets:
+	case types.WireSecrets:
 		if q := r.URL.RawQuery; q == "action=get" || q == "action=list" {
 			return routeWireRead
 		}
 		return routeWireWrite
-	case client.WireMetadata:
+	case types.WireMetadata:
 		return routeWireRead
-	case client.WirePolicy:
+	case types.WirePolicy:
 		return routeWirePolicy
-	case client.WireEncrypt, client.WireDecrypt:
+	case types.WireEncrypt, types.WireDecrypt:
 		return routeWireCipher
-	case client.WireRecover, client.WireRestore, client.WireVerify:
+	case types.WireRecover, types.WireRestore, types.WireVerify:
 		return routeWireOperator
 	}
 	return routeOther

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/secret"
@@ -31,7 +31,7 @@ const (
 
 func isStream(r *http.Request) bool {
 	path := r.URL.EscapedPath()
-	return path == client.RouteCipherEncrypt || path == client.RouteCipherDecrypt
+	return path == types.RouteCipherEncrypt || path == types.RouteCipherDecrypt
 }
 
 // transfer returns the handler of a stream. work reads the request's body from src, and writes

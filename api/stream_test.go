@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -89,7 +90,7 @@ func TestStreams(t *testing.T) {
 			t.Errorf("%s: %d bytes, %v", about, len(got), err)
 		}
 		for _, http2 := range []bool{false, true} {
-			response, err := httpClient(t, c, callers["lite"], http2).Post(c.Address(0)+client.RouteCipherDecrypt, octets, bytes.NewReader(body))
+			response, err := httpClient(t, c, callers["lite"], http2).Post(c.Address(0)+types.RouteCipherDecrypt, octets, bytes.NewReader(body))
 			if err != nil {
 				continue // aborted before the client read the headers
 			}
@@ -103,7 +104,7 @@ func TestStreams(t *testing.T) {
 	// Over HTTP/1.1 and HTTP/2, the answer to a chunk arrives before the end of the body.
 	for _, http2 := range []bool{false, true} {
 		body, feed := io.Pipe()
-		request, err := http.NewRequest(http.MethodPost, c.Address(2)+client.RouteCipherEncrypt, body)
+		request, err := http.NewRequest(http.MethodPost, c.Address(2)+types.RouteCipherEncrypt, body)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -126,12 +127,12 @@ func TestStreams(t *testing.T) {
 		caller, method, route, kind string
 		status                      int
 	}{
-		"a stranger":    {"web", http.MethodPost, client.RouteCipherEncrypt, octets, http.StatusForbidden},
-		"a stranger's":  {"web", http.MethodPost, client.RouteCipherDecrypt, octets, http.StatusForbidden},
-		"another kind":  {"lite", http.MethodPost, client.RouteCipherEncrypt, "application/json", http.StatusBadRequest},
-		"a query":       {"lite", http.MethodPost, client.RouteCipherEncrypt + "?a=b", octets, http.StatusBadRequest},
-		"a method":      {"lite", http.MethodPut, client.RouteCipherEncrypt, octets, http.StatusMethodNotAllowed},
-		"another route": {"lite", http.MethodPost, client.RouteCipherEncrypt + "/", octets, http.StatusBadRequest},
+		"a stranger":    {"web", http.MethodPost, types.RouteCipherEncrypt, octets, http.StatusForbidden},
+		"a stranger's":  {"web", http.MethodPost, types.RouteCipherDecrypt, octets, http.StatusForbidden},
+		"another kind":  {"lite", http.MethodPost, types.RouteCipherEncrypt, "application/json", http.StatusBadRequest},
+		"a query":       {"lite", http.MethodPost, types.RouteCipherEncrypt + "?a=b", octets, http.StatusBadRequest},
+		"a method":      {"lite", http.MethodPut, types.RouteCipherEncrypt, octets, http.StatusMethodNotAllowed},
+		"another route": {"lite", http.MethodPost, types.RouteCipherEncrypt + "/", octets, http.StatusBadRequest},
 	} {
 		request, err := http.NewRequest(q.method, c.Address(0)+q.route, bytes.NewReader(plain))
 		if err != nil {
@@ -164,7 +165,7 @@ func http10(t *testing.T, address string, config *tls.Config) string {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	fmt.Fprintf(conn, "POST %s HTTP/1.0\r\nContent-Type: %s\r\nContent-Length: 1\r\n\r\nx", client.RouteCipherEncrypt, octets)
+	fmt.Fprintf(conn, "POST %s HTTP/1.0\r\nContent-Type: %s\r\nContent-Length: 1\r\n\r\nx", types.RouteCipherEncrypt, octets)
 	answer, _ := io.ReadAll(conn)
 	return string(answer)
 }
@@ -249,7 +250,7 @@ func TestStreamsEnd(t *testing.T) {
 	c := nodetest.Booted(t, nodetest.Options{})
 	ctx := context.Background()
 	su := c.Client(nodetest.Role("superuser"))
-	if _, err := su.PutPolicy(ctx, client.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.Domain + callers["web"]),
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.Domain + callers["web"]),
 		Path: exactly(string(secret.SystemCipher)), Permissions: []string{"execute"}}); err != nil {
 		t.Fatal(err)
 	}
@@ -278,7 +279,7 @@ func TestStreamsEnd(t *testing.T) {
 
 // Streams have separate places. A client that stops moving loses its place. A client that moves
 // a little in time keeps it, even for longer than the server's timeouts for other requests.
-func TestStreamsAreBounded(t *testing.T) {
+func TestSlowStreamsAreBounded(t *testing.T) {
 	const patience, others = 3 * time.Second, 300 * time.Millisecond
 	t.Cleanup(api.SetStreamDefaults(3, 2, patience, others)) // not parallel: it changes shared defaults
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
@@ -366,7 +367,7 @@ func TestStreamsGoToAnotherPeer(t *testing.T) {
 }
 
 // A drained peer refuses new streams, and completes the running ones.
-func TestStreamsOutlastDraining(t *testing.T) {
+func TestSlowStreamsOutlastDraining(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	ctx := context.Background()
@@ -380,7 +381,7 @@ func TestStreamsOutlastDraining(t *testing.T) {
 	nodetest.Eventually(t, "the drained peer refuses new streams", func() error {
 		var refused *secret.Error
 		_, err := whole(impatient.EncryptStream(ctx, strings.NewReader("x")))
-		if !errors.As(err, &refused) || refused.Reason != client.ReasonDraining {
+		if !errors.As(err, &refused) || refused.Reason != types.ReasonDraining {
 			return fmt.Errorf("it answered: %w", err)
 		}
 		return nil
@@ -422,7 +423,7 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 	}
 	select {
 	case head := <-got:
-		if !strings.HasPrefix(head, "POST "+client.RouteCipherEncrypt) || strings.Contains(head, "CANARY") {
+		if !strings.HasPrefix(head, "POST "+types.RouteCipherEncrypt) || strings.Contains(head, "CANARY") {
 			t.Errorf("the peer that hangs was sent %q", head)
 		}
 	case <-time.After(nodetest.Patience):

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -70,19 +70,19 @@ func TestValuesComeBack(t *testing.T) {
 		"more bytes than a secret can have":  {`{"k":"` + strings.Repeat("x", 1<<20+512) + `"}`, http.StatusRequestEntityTooLarge},
 	} {
 		path := `{"path":"` + name + `"`
-		status, answer := ask(client.RouteSecretPut, path+`,"values":`+x.values+`}`)
+		status, answer := ask(types.RouteSecretPut, path+`,"values":`+x.values+`}`)
 		if status != x.status {
 			t.Errorf("%s: %d %s", name, status, answer)
 			continue
 		}
 		if status != http.StatusOK {
-			var failure client.Failure
+			var failure types.Failure
 			if err := json.Unmarshal(answer, &failure); err != nil || failure.Code == "" {
 				t.Errorf("%s: no code: %s", name, answer)
 			}
 			continue
 		}
-		if _, answer = ask(client.RouteSecretGet, path+`}`); !bytes.HasPrefix(answer, []byte(`{"values":`+x.values+`,"version":1,`)) {
+		if _, answer = ask(types.RouteSecretGet, path+`}`); !bytes.HasPrefix(answer, []byte(`{"values":`+x.values+`,"version":1,`)) {
 			t.Errorf("%s: %.200s came back as %.200s", name, x.values, answer)
 		}
 	}

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/store"
 )
 
@@ -70,18 +70,18 @@ func (s *Server) Watches() int {
 // or with none when the wait is over. It keeps nothing between two requests, so the next one
 // may go to any peer.
 func (s *Server) watch() http.HandlerFunc {
-	return postUpTo(s, watchBodyLimit, func(ctx context.Context, r store.Request, q client.WatchRequest) (client.WatchAnswer, error) {
+	return postUpTo(s, watchBodyLimit, func(ctx context.Context, r store.Request, q types.WatchRequest) (types.WatchAnswer, error) {
 		ctx, done := s.watches.begin(ctx)
 		defer done()
 		// Check after begin: either EndWatches ends this watch, or this check does.
 		if leaving, _ := s.draining(); leaving {
-			return client.WatchAnswer{}, errDraining
+			return types.WatchAnswer{}, errDraining
 		}
 		batch, err := s.cfg.Store.Watch(ctx, r, store.WatchQuery{Path: q.Path, Prefix: q.Prefix, After: q.After, Incarnation: q.Incarnation,
 			Wait: time.Duration(q.WaitSeconds) * time.Second})
-		answer := client.WatchAnswer{Events: make([]client.Event, len(batch.Events)), Index: batch.Index, Incarnation: batch.Incarnation}
+		answer := types.WatchAnswer{Events: make([]types.Event, len(batch.Events)), Index: batch.Index, Incarnation: batch.Incarnation}
 		for i, e := range batch.Events {
-			answer.Events[i] = client.Event{Index: e.Index, Time: e.Time, Kind: string(e.Kind), Path: string(e.Path), Versions: e.Versions}
+			answer.Events[i] = types.Event{Index: e.Index, Time: e.Time, Kind: string(e.Kind), Path: string(e.Path), Versions: e.Versions}
 		}
 		return answer, err
 	})

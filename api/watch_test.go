@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api"
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -40,7 +40,7 @@ func TestWatchesAreBounded(t *testing.T) {
 		return response, string(body)
 	}
 	hold := func(config *tls.Config, want int) (release func()) {
-		release = a.hold(t, config, client.RouteSecretWatch)
+		release = a.hold(t, config, types.RouteSecretWatch)
 		if n := a.server.Watches(); n != want {
 			t.Errorf("%d watches, not %d", n, want)
 		}
@@ -48,7 +48,7 @@ func TestWatchesAreBounded(t *testing.T) {
 	}
 	refused := func(config *tls.Config) {
 		t.Helper()
-		r, body := ask(config, http.MethodPost, client.RouteSecretWatch)
+		r, body := ask(config, http.MethodPost, types.RouteSecretWatch)
 		if r.StatusCode != http.StatusTooManyRequests || r.Header.Get("Retry-After") != "1" || !strings.Contains(body, `"overloaded"`) {
 			t.Errorf("%s %s", r.Status, body)
 		}
@@ -56,17 +56,17 @@ func TestWatchesAreBounded(t *testing.T) {
 	first := hold(greedy, 1)
 	hold(greedy, 2)
 	refused(greedy)
-	if r, body := ask(modest, http.MethodPost, client.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable || !strings.Contains(body, `"sealed"`) {
+	if r, body := ask(modest, http.MethodPost, types.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable || !strings.Contains(body, `"sealed"`) {
 		t.Errorf("another identity: %s %s", r.Status, body)
 	}
 	hold(modest, 3)
 	refused(modest)
-	if r, _ := ask(greedy, http.MethodGet, client.RouteHealth); r.StatusCode != http.StatusOK {
+	if r, _ := ask(greedy, http.MethodGet, types.RouteHealth); r.StatusCode != http.StatusOK {
 		t.Errorf("another request: %s", r.Status)
 	}
 	first()
 	nodetest.Eventually(t, "a place is free", func() error {
-		if r, body := ask(greedy, http.MethodPost, client.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable {
+		if r, body := ask(greedy, http.MethodPost, types.RouteSecretWatch); r.StatusCode != http.StatusServiceUnavailable {
 			return errors.New(body)
 		}
 		return nil

@@ -33,6 +33,7 @@ import (
 	"github.com/xrash/smetrics"
 	"golang.org/x/term"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
@@ -174,7 +175,7 @@ func hintFor(err error) string {
 		switch remote := (*secret.Error)(nil); {
 		case errors.As(err, &remote) && remote.Reason == client.ReasonNoSuchHost:
 			return "check --address and SPIKE_NEXUS_API_URLS: this name does not resolve here"
-		case errors.As(err, &remote) && remote.Reason == client.ReasonDraining:
+		case errors.As(err, &remote) && remote.Reason == types.ReasonDraining:
 			return "name other peers, too (--address, SPIKE_NEXUS_API_URLS), or end it: 'spikectl cluster drain ID --undo'"
 		case errors.Is(err, http.ErrSchemeMismatch) || errors.As(err, new(tls.RecordHeaderError)):
 			return "what answers at that address does not speak TLS: check --address, it takes the API address of a peer"

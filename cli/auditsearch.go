@@ -10,7 +10,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -20,7 +20,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	if err := arguments(c, 0, 0); err != nil {
 		return err
 	}
-	q := client.AuditSearchRequest{Path: c.String("path"), Identity: c.String("identity")}
+	q := types.AuditSearchRequest{Path: c.String("path"), Identity: c.String("identity")}
 	now := time.Now()
 	var err error
 	switch {
@@ -43,7 +43,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	var gaps []client.AuditGap
+	var gaps []types.AuditGap
 	hidden := false
 	for {
 		page, err := cl.SearchAudit(ctx, q)
@@ -90,7 +90,7 @@ func moment(flag, text string, now time.Time) (time.Time, error) {
 	return at, nil
 }
 
-func printRecord(c *cli.Context, r client.AuditRecord) error {
+func printRecord(c *cli.Context, r types.AuditRecord) error {
 	switch c.String("format") {
 	case "json":
 		encoder := json.NewEncoder(c.App.Writer)
@@ -137,18 +137,18 @@ func printable(text string) string {
 
 // gapReasons has the text for each reason of a gap.
 var gapReasons = map[string]string{
-	client.GapSilent:      "it does not answer; search again when it does",
-	client.GapRemoved:     "it is no member any more, and these records are only in its data directory",
-	client.GapMoved:       "its directory and the archive lack these files; put them back, and search again",
-	client.GapLost:        "its log was cut or lost, and the archive lacks what it recorded last",
-	client.GapDamaged:     "it is damaged; 'spikectl audit verify DIRECTORY' says where",
-	client.GapArchive:     "the archive could not be read; search again, at a peer that is unsealed",
-	client.GapUnconfirmed: "it has not compared its log with the cluster's anchor yet; search again when it serves",
-	client.GapRestored:    "the cluster was restored, and of earlier logs only the archived files were searched",
-	client.GapName:        "the name in this record could not be decrypted; search again",
+	types.GapSilent:      "it does not answer; search again when it does",
+	types.GapRemoved:     "it is no member any more, and these records are only in its data directory",
+	types.GapMoved:       "its directory and the archive lack these files; put them back, and search again",
+	types.GapLost:        "its log was cut or lost, and the archive lacks what it recorded last",
+	types.GapDamaged:     "it is damaged; 'spikectl audit verify DIRECTORY' says where",
+	types.GapArchive:     "the archive could not be read; search again, at a peer that is unsealed",
+	types.GapUnconfirmed: "it has not compared its log with the cluster's anchor yet; search again when it serves",
+	types.GapRestored:    "the cluster was restored, and of earlier logs only the archived files were searched",
+	types.GapName:        "the name in this record could not be decrypted; search again",
 }
 
-func gapText(g client.AuditGap) string {
+func gapText(g types.AuditGap) string {
 	from, until := "the beginning", "now"
 	if !g.From.IsZero() {
 		from = shortTime(g.From)

@@ -19,6 +19,7 @@ import (
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli/internal/share"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/durable"
@@ -187,7 +188,7 @@ func namedRecipients(c *cli.Context) ([]string, error) {
 
 func recoverPlain(ctx context.Context, cl *client.Client, dir string) (files []string, err error) {
 	var answer share.Export
-	if err := cl.Wire(ctx, client.WireRecover, "", struct{}{}, &answer); err != nil {
+	if err := cl.Wire(ctx, types.WireRecover, "", struct{}{}, &answer); err != nil {
 		return nil, err
 	}
 	for id, shard := range answer.Shards {
@@ -204,14 +205,14 @@ func recoverPlain(ctx context.Context, cl *client.Client, dir string) (files []s
 // passphrases, the cluster encrypts them to a temporary key, and this process encrypts them
 // again.
 func recoverEncrypted(ctx context.Context, c *cli.Context, cl *client.Client, dir string, recipients []string) (names []string, set string, err error) {
-	request := client.RecoverRequest{Recipients: recipients, OneHolder: c.Bool("one-holder")}
+	request := types.RecoverRequest{Recipients: recipients, OneHolder: c.Bool("one-holder")}
 	again := func(f *recoveryfile.File, content []byte) ([]byte, error) { return content, nil }
 	if c.Bool("passphrase") {
 		key, err := age.GenerateHybridIdentity()
 		if err != nil {
 			return nil, "", err
 		}
-		request = client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true}
+		request = types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true}
 		ask := newPassphrases(c)
 		shares := map[string]int{} // number of shares per passphrase
 		again = func(f *recoveryfile.File, _ []byte) ([]byte, error) {
@@ -297,7 +298,7 @@ func restoreShare(c *cli.Context, dial dialer) error {
 
 // readShare reads a recovery file, or a share in SPIKE's form. It reads the named file, or
 // standard input. Its errors name the file, because users have several.
-func readShare(c *cli.Context, name string) (r client.RestoreRequest, err error) {
+func readShare(c *cli.Context, name string) (r types.RestoreRequest, err error) {
 	defer func() {
 		if err != nil && name != "" && name != "-" && !errors.As(err, new(*fs.PathError)) {
 			err = fmt.Errorf("%s: %w", name, err)
@@ -319,7 +320,7 @@ func readShare(c *cli.Context, name string) (r client.RestoreRequest, err error)
 			return r, err
 		}
 		plain, err := share.Parse(line)
-		return client.RestoreRequest{Index: plain.ID, Share: plain.Shard[:]}, err
+		return types.RestoreRequest{Index: plain.ID, Share: plain.Shard[:]}, err
 	}
 	raw, err := io.ReadAll(io.LimitReader(in, recoveryfile.MaxSize+1))
 	if err != nil {
@@ -336,7 +337,7 @@ func readShare(c *cli.Context, name string) (r client.RestoreRequest, err error)
 	if err != nil {
 		return r, err
 	}
-	r = client.RestoreRequest{Index: file.Index, Cluster: file.Cluster.ID[:], Set: file.Set[:]}
+	r = types.RestoreRequest{Index: file.Index, Cluster: file.Cluster.ID[:], Set: file.Set[:]}
 	r.Share, err = file.Open(identities...)
 	if errors.Is(err, recoveryfile.ErrIdentity) {
 		err = fmt.Errorf("%w; it is for %s", err, file.For)

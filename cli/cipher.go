@@ -10,6 +10,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 )
 
@@ -44,7 +45,7 @@ func encrypt(c *cli.Context, dial dialer) error {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := cl.Wire(ctx, client.WireEncrypt, "", map[string][]byte{"plaintext": plain}, &answer); err != nil {
+	if err := cl.Wire(ctx, types.WireEncrypt, "", map[string][]byte{"plaintext": plain}, &answer); err != nil {
 		return err
 	}
 	framed := append(append([]byte{cipherVersion}, answer.Nonce...), answer.Ciphertext...)
@@ -80,7 +81,7 @@ func decrypt(c *cli.Context, dial dialer) error {
 	var answer struct {
 		Plaintext []byte `json:"plaintext"`
 	}
-	if err := cl.Wire(ctx, client.WireDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonce], "ciphertext": framed[1+cipherNonce:]}, &answer); err != nil {
+	if err := cl.Wire(ctx, types.WireDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonce], "ciphertext": framed[1+cipherNonce:]}, &answer); err != nil {
 		return err
 	}
 	if c.String("format") != "table" {

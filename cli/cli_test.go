@@ -179,8 +179,8 @@ func TestCluster(t *testing.T) {
 		}})
 }
 
-// TestNewCluster runs scripts that each need their own cluster, without a root key.
-func TestNewCluster(t *testing.T) {
+// TestSlowNewCluster runs scripts that each need their own cluster, without a root key.
+func TestSlowNewCluster(t *testing.T) {
 	t.Parallel()
 	testscript.Run(t, testscript.Params{Dir: "testdata/new", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
@@ -189,9 +189,9 @@ func TestNewCluster(t *testing.T) {
 		}})
 }
 
-// TestArchive runs scripts against a cluster with small audit files and an archive. The archive
+// TestSlowArchive runs scripts against a cluster with small audit files and an archive. The archive
 // is in the directory archive of each script.
-func TestArchive(t *testing.T) {
+func TestSlowArchive(t *testing.T) {
 	t.Parallel()
 	testscript.Run(t, testscript.Params{Dir: "testdata/archive", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
@@ -213,14 +213,14 @@ func TestLocal(t *testing.T) {
 		}})
 }
 
-// TestDev runs scripts with the real programs, found through PATH.
-func TestDev(t *testing.T) {
+// TestSlowDev runs scripts with the real programs, found through PATH.
+func TestSlowDev(t *testing.T) {
 	t.Parallel()
 	runPrograms(t, "testdata/dev")
 }
 
-// TestHintsOfPrograms follows the hints of programs that were started in a wrong way.
-func TestHintsOfPrograms(t *testing.T) {
+// TestLongHintsOfPrograms follows the hints of programs that were started in a wrong way.
+func TestLongHintsOfPrograms(t *testing.T) {
 	t.Parallel()
 	runPrograms(t, "testdata/programs")
 }

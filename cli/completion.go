@@ -11,6 +11,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 )
 
@@ -83,7 +84,7 @@ func completeNames(cmd *cli.Command) {
 // secretNames returns the names one level below the folder that the word names.
 func secretNames(ctx context.Context, cl *client.Client) []string {
 	word := os.Getenv(wordVariable)
-	answer, err := cl.List(ctx, client.ListRequest{Prefix: word[:strings.LastIndexByte(word, '/')+1], Folders: true, Limit: 1000})
+	answer, err := cl.List(ctx, types.ListRequest{Prefix: word[:strings.LastIndexByte(word, '/')+1], Folders: true, Limit: 1000})
 	if err != nil {
 		return nil
 	}

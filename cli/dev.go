@@ -15,8 +15,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli/internal/devcluster"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
@@ -89,7 +89,7 @@ func devDown(c *cli.Context) error {
 // devStatusAnswer is the document of "dev status".
 type devStatusAnswer struct {
 	devcluster.Report
-	Cluster *client.Status `json:"cluster"` // null if no peer answers
+	Cluster *types.Status `json:"cluster"` // null if no peer answers
 }
 
 func devStatus(c *cli.Context) error {

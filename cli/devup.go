@@ -18,8 +18,8 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli/internal/devcluster"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/identity/devca"
 )
 
@@ -288,7 +288,7 @@ func shellWord(s string) string {
 }
 
 // welcome prints the state of the cluster and commands to try.
-func welcome(c *cli.Context, w io.Writer, status client.Status) {
+func welcome(c *cli.Context, w io.Writer, status types.Status) {
 	printStatus(w, status)
 	self, dir := shellWord(invoked()), dirFlag(c)
 	fmt.Fprintf(w, `

@@ -19,12 +19,12 @@ import (
 // The transcripts in the README and the pages that continue it must be correct. The test runs
 // all commands in one shell, and compares their output with the text below them. "…" matches
 // anything on its line.
-func TestREADME(t *testing.T) {
+func TestSlowREADME(t *testing.T) {
 	t.Parallel()
 	runTranscripts(t, "../README.md", "../docs/applications.md", "../docs/recovery.md")
 }
 
-func TestObjectPoliciesPage(t *testing.T) {
+func TestSlowObjectPoliciesPage(t *testing.T) {
 	t.Parallel()
 	runTranscripts(t, "../docs/object-policies.md")
 }
@@ -246,7 +246,7 @@ func TestLinks(t *testing.T) {
 
 // An operator's commands work as the pages show them, one page after the other: on a cluster started by hand, with
 // restarts, moves, other members, a new root key, restores, and the loss of Keepers and disks.
-func TestOperatorsPages(t *testing.T) {
+func TestLongOperatorsPages(t *testing.T) {
 	t.Parallel()
 	script := "set -e\n"
 	for _, name := range []string{"setup", "maintenance", "keys", "archive", "audit", "recovery"} {

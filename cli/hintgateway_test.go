@@ -32,7 +32,7 @@ func advisedArguments(t *testing.T, text string) []string {
 }
 
 // The gateway begins a drain, and its answer is lost. The advised command shows the drain.
-func TestHintAfterALostAnswerOfTheGateway(t *testing.T) {
+func TestLongHintAfterALostAnswerOfTheGateway(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Keepers: 1})
 	control := &fakeControl{stores: []objects.Store{{Name: "ch-1", State: "active", Blobs: 9}}}

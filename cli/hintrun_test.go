@@ -223,15 +223,15 @@ func startOrStop(ts *testscript.TestScript, args []string, start, stop func(*nod
 	}
 }
 
-// TestStates runs scripts that each bring their own cluster into a state, and then follow the
+// TestSlowStates runs scripts that each bring their own cluster into a state, and then follow the
 // advice given there.
-func TestStates(t *testing.T) {
+func TestSlowStates(t *testing.T) {
 	t.Parallel()
 	runStates(t, "testdata/states")
 }
 
-// TestRareStates is like TestStates, for states that take several restarts or damaged files.
-func TestRareStates(t *testing.T) {
+// TestLongRareStates is like TestSlowStates, for states that take several restarts or damaged files.
+func TestLongRareStates(t *testing.T) {
 	t.Parallel()
 	runStates(t, "testdata/rare")
 }
@@ -255,15 +255,15 @@ func runStates(t *testing.T, dir string) {
 
 // followedBy names the tests that follow a hint without the command "follow".
 var followedBy = map[string]string{
-	"cluster settings set": "TestTooLittleMemoryForTheStateLimit",   // in a small cgroup
-	"cluster members":      "TestHintAboutAnUnknownChangeOfMembers", // while the leader hangs
-	"cluster transfer":     "TestHintsAboutTheCollectorOfShares",    // while the leader is sealed
-	"dev":                  "TestDev",                               // runs the commands where they are advised
-	"key rekey":            "TestHintsAfterALostRace",               // while a share set is pending
-	"snapshot probe":       "TestHintsAboutABucket",                 // with a store that refuses objects
-	"object store status":  "TestDev",                               // after a drain that was cancelled
-	"snapshot prune":       "TestHintsAboutABucket",                 // where the peers may not prune
-	"snapshot schedule":    "TestHintsAboutABucket",                 // while a drill hangs
+	"cluster settings set": "TestTooLittleMemoryForTheStateLimit",       // in a small cgroup
+	"cluster members":      "TestLongHintAboutAnUnknownChangeOfMembers", // while the leader hangs
+	"cluster transfer":     "TestLongHintsAboutTheCollectorOfShares",    // while the leader is sealed
+	"dev":                  "TestSlowDev",                               // runs the commands where they are advised
+	"key rekey":            "TestLongHintsAfterALostRace",               // while a share set is pending
+	"snapshot probe":       "TestLongHintsAboutABucket",                 // with a store that refuses objects
+	"object store status":  "TestSlowDev",                               // after a drain that was cancelled
+	"snapshot prune":       "TestLongHintsAboutABucket",                 // where the peers may not prune
+	"snapshot schedule":    "TestLongHintsAboutABucket",                 // while a drill hangs
 }
 
 // A test runs each command that a message advises, in a state that shows the advice.

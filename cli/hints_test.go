@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -18,7 +18,7 @@ func TestHints(t *testing.T) {
 		err  error
 		want string
 	}{
-		{&secret.Error{Code: secret.CodeUnavailable, Reason: client.ReasonDraining}, "'spikectl cluster drain ID --undo'"},
+		{&secret.Error{Code: secret.CodeUnavailable, Reason: types.ReasonDraining}, "'spikectl cluster drain ID --undo'"},
 		{&secret.Error{Code: secret.CodeUnavailable, Cause: fmt.Errorf("get: %w", http.ErrSchemeMismatch)}, "does not speak TLS"},
 		{fmt.Errorf("data: %w", cluster.ErrDirInUse), "stop the peer first"},
 		{&secret.Error{Code: secret.CodeUnavailable}, "a majority of the peers must be up"},
@@ -34,14 +34,14 @@ func TestHints(t *testing.T) {
 // A sealed peer finds no Keeper good. That must not be reported as a problem of the Keepers.
 func TestMarginOfKeepers(t *testing.T) {
 	t.Parallel()
-	of := func(good int, health ...string) (a client.KeepersAnswer) {
+	of := func(good int, health ...string) (a types.KeepersAnswer) {
 		a.Good, a.Threshold = good, 2
 		for _, h := range health {
-			a.Keepers = append(a.Keepers, client.KeeperInfo{KeeperStatus: client.KeeperStatus{Health: h}})
+			a.Keepers = append(a.Keepers, types.KeeperInfo{KeeperStatus: types.KeeperStatus{Health: h}})
 		}
 		return a
 	}
-	for want, a := range map[string]client.KeepersAnswer{
+	for want, a := range map[string]types.KeepersAnswer{
 		"1 above the threshold of 2":                      of(3, "good", "good", "good"),
 		"just the threshold of 2":                         of(2, "good", "good", "empty"),
 		"2 below the threshold of 2":                      of(0, "empty", "empty", "empty"),

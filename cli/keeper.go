@@ -9,7 +9,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 func keeperCommand() *cli.Command {
@@ -39,7 +39,7 @@ func listKeepers(c *cli.Context, dial dialer) error {
 	return show(c, keepers, func(w io.Writer) { printKeepers(w, keepers) })
 }
 
-func printKeepers(w io.Writer, a client.KeepersAnswer) {
+func printKeepers(w io.Writer, a types.KeepersAnswer) {
 	fmt.Fprintf(w, "Share set %s: %d of %d shares open the cluster; %s\n", short(a.ShareSet), a.Threshold, a.Shares, margin(a))
 	if a.PendingSet != "" {
 		fmt.Fprintf(w, "Pending   %s: begun, not committed\n", short(a.PendingSet))
@@ -94,7 +94,7 @@ func verifyKeepers(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	var answer client.KeepersAnswer
+	var answer types.KeepersAnswer
 	err = waited(ctx, c, func(ctx context.Context) (bool, error) {
 		answer, err = cl.VerifyKeepers(ctx)
 		return err == nil && len(faults(answer)) == 0, err
@@ -123,7 +123,7 @@ func verifyKeepers(c *cli.Context, dial dialer) error {
 
 // faults returns the problem of each Keeper that has a share and is not good. It skips Keepers
 // without a share, which belong to a previous or a future share set.
-func faults(a client.KeepersAnswer) (list []string) {
+func faults(a types.KeepersAnswer) (list []string) {
 	for _, k := range a.Keepers {
 		if k.Index > 0 && k.Health != "good" {
 			fault := k.Name + " is " + k.Health
@@ -137,7 +137,7 @@ func faults(a client.KeepersAnswer) (list []string) {
 }
 
 // margin says how many Keepers can be lost.
-func margin(a client.KeepersAnswer) string {
+func margin(a types.KeepersAnswer) string {
 	held := 0
 	for _, k := range a.Keepers {
 		if k.Health == "held" {
@@ -157,7 +157,7 @@ func margin(a client.KeepersAnswer) string {
 }
 
 // goodOf says how many Keepers are good. A sealed peer can only repeat what the Keepers claim.
-func goodOf(keepers []client.KeeperStatus) string {
+func goodOf(keepers []types.KeeperStatus) string {
 	by := map[string]int{}
 	for _, k := range keepers {
 		by[k.Health]++
@@ -169,7 +169,7 @@ func goodOf(keepers []client.KeeperStatus) string {
 	return text
 }
 
-func keeperRow(k client.KeeperStatus) []string {
+func keeperRow(k types.KeeperStatus) []string {
 	share, contact := "-", "never"
 	if k.Index > 0 {
 		share = strconv.Itoa(k.Index)

@@ -6,7 +6,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 func bootstrapCommand() *cli.Command {
@@ -25,7 +25,7 @@ func bootstrapCommand() *cli.Command {
 			if err != nil {
 				return err
 			}
-			if err := cl.Init(ctx, client.InitRequest{Shares: c.Int("shares"), Threshold: c.Int("threshold"), AllowSingleShare: c.Bool("allow-single-share"), NewCluster: c.Bool("new-cluster")}); err != nil {
+			if err := cl.Init(ctx, types.InitRequest{Shares: c.Int("shares"), Threshold: c.Int("threshold"), AllowSingleShare: c.Bool("allow-single-share"), NewCluster: c.Bool("new-cluster")}); err != nil {
 				return needsRole(err, "bootstrap")
 			}
 			return show(c, map[string]bool{"initialised": true}, func(io.Writer) {

@@ -10,6 +10,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -60,22 +61,22 @@ func parsePattern(flag, s string) (secret.Pattern, error) {
 	return secret.Pattern{}, usage("--%s is written exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$", flag)
 }
 
-func policyFromFlags(c *cli.Context) (client.Policy, error) {
+func policyFromFlags(c *cli.Context) (types.Policy, error) {
 	if c.String("name") == "" {
-		return client.Policy{}, usage("--name is missing")
+		return types.Policy{}, usage("--name is missing")
 	}
 	id, err := parsePattern("spiffeid-pattern", c.String("spiffeid-pattern"))
 	if err != nil {
-		return client.Policy{}, err
+		return types.Policy{}, err
 	}
 	path, err := parsePattern("path-pattern", c.String("path-pattern"))
 	if err != nil {
-		return client.Policy{}, err
+		return types.Policy{}, err
 	}
 	if c.String("permissions") == "" {
-		return client.Policy{}, usage("--permissions is missing")
+		return types.Policy{}, usage("--permissions is missing")
 	}
-	return client.Policy{Name: c.String("name"), SPIFFEID: id, Path: path, Permissions: listed([]string{c.String("permissions")})}, nil
+	return types.Policy{Name: c.String("name"), SPIFFEID: id, Path: path, Permissions: listed([]string{c.String("permissions")})}, nil
 }
 
 func createPolicy(c *cli.Context, dial dialer) error {
@@ -98,7 +99,7 @@ func createPolicy(c *cli.Context, dial dialer) error {
 
 // policyFile is a policy file: written by hand, written for SPIKE, or printed by "policy get".
 type policyFile struct {
-	client.Policy   `yaml:",inline"`
+	types.Policy    `yaml:",inline"`
 	SPIFFEIDPattern string `yaml:"spiffeidPattern"`
 	PathPattern     string `yaml:"pathPattern"`
 	Created         string `yaml:"createdTime"` // in printed policies; ignored
@@ -106,7 +107,7 @@ type policyFile struct {
 }
 
 func applyPolicy(c *cli.Context, dial dialer) error {
-	var p client.Policy
+	var p types.Policy
 	text, err := readPolicyFile(c)
 	switch {
 	case err != nil:
@@ -146,7 +147,7 @@ func readPolicyFile(c *cli.Context) ([]byte, error) {
 	return text, nil
 }
 
-func policyFromYAML(text []byte) (p client.Policy, err error) {
+func policyFromYAML(text []byte) (p types.Policy, err error) {
 	var f policyFile
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	decoder.KnownFields(true)
@@ -165,7 +166,7 @@ func policyFromYAML(text []byte) (p client.Policy, err error) {
 	return p, err
 }
 
-func putPolicy(c *cli.Context, ctx context.Context, cl *client.Client, p client.Policy) error {
+func putPolicy(c *cli.Context, ctx context.Context, cl *client.Client, p types.Policy) error {
 	answer, err := cl.PutPolicy(ctx, p)
 	if err != nil {
 		return err
@@ -203,10 +204,10 @@ func listPolicies(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, client.PoliciesAnswer{Policies: list}, func(w io.Writer) { printPolicies(w, list) })
+	return show(c, types.PoliciesAnswer{Policies: list}, func(w io.Writer) { printPolicies(w, list) })
 }
 
-func printPolicies(w io.Writer, list []client.Policy) {
+func printPolicies(w io.Writer, list []types.Policy) {
 	rows := [][]string{{"NAME", "SPIFFE IDS", "PATHS", "PERMISSIONS"}}
 	for _, p := range list {
 		rows = append(rows, []string{p.Name, pattern(p.SPIFFEID), pattern(p.Path), strings.Join(p.Permissions, ",")})

@@ -9,6 +9,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/policy/s3policy"
 	"github.com/spike-ha/spike-ha/secret"
@@ -19,9 +20,9 @@ var s3Format = regexp.MustCompile(`(?s)^\s*\{.*"Statement"\s*:`)
 
 // translatedAnswer is the document of "policy apply" for a file in S3's format.
 type translatedAnswer struct {
-	Policies []client.Policy `json:"policies"`
-	Deleted  []string        `json:"deleted,omitempty"` // names of the previous edition's policies
-	Notes    []string        `json:"notes,omitempty"`
+	Policies []types.Policy `json:"policies"`
+	Deleted  []string       `json:"deleted,omitempty"` // names of the previous edition's policies
+	Notes    []string       `json:"notes,omitempty"`
 }
 
 // applyS3Policy puts the policies of the new edition, and then deletes those of previous ones.
@@ -46,9 +47,9 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	incomplete := func(err error) error {
 		return fmt.Errorf("%w; parts of both editions may be in force: run the command again", err)
 	}
-	answer := translatedAnswer{Policies: []client.Policy{}, Deleted: previous, Notes: t.Notes}
+	answer := translatedAnswer{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
 	for _, part := range t.Parts {
-		p := client.Policy{Name: part.Name, SPIFFEID: part.SPIFFEID, Path: part.Path,
+		p := types.Policy{Name: part.Name, SPIFFEID: part.SPIFFEID, Path: part.Path,
 			Permissions: part.Permissions.Names()}
 		if _, err := cl.PutPolicy(ctx, p); err != nil {
 			return incomplete(err)
@@ -92,7 +93,7 @@ func listParts(ctx context.Context, cl *client.Client, name string) (parts []str
 	return parts, err
 }
 
-func deleteParts(ctx context.Context, cl *client.Client, parts []string) (last client.ChangeAnswer, err error) {
+func deleteParts(ctx context.Context, cl *client.Client, parts []string) (last types.ChangeAnswer, err error) {
 	for _, part := range parts {
 		if last, err = cl.DeletePolicy(ctx, part); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
 			return last, err

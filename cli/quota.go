@@ -8,7 +8,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 func quotaCommand() *cli.Command {
@@ -44,7 +44,7 @@ func setQuota(c *cli.Context, dial dialer) error {
 	if err := arguments(c, 1, 1); err != nil {
 		return err
 	}
-	q := client.Quota{Path: strings.TrimSuffix(c.Args().First(), "/"), MaxSecrets: c.Uint64("secrets")}
+	q := types.Quota{Path: strings.TrimSuffix(c.Args().First(), "/"), MaxSecrets: c.Uint64("secrets")}
 	if c.IsSet("size") {
 		var err error
 		if q.MaxBytes, err = parseSize(c.String("size")); err != nil {
@@ -65,7 +65,7 @@ func setQuota(c *cli.Context, dial dialer) error {
 	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, limitsText(q)) })
 }
 
-func limitsText(q client.Quota) string {
+func limitsText(q types.Quota) string {
 	var parts []string
 	if q.MaxBytes > 0 {
 		parts = append(parts, bytesText(q.MaxBytes))
@@ -88,7 +88,7 @@ func listQuotas(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, client.QuotasAnswer{Quotas: list}, func(w io.Writer) {
+	return show(c, types.QuotasAnswer{Quotas: list}, func(w io.Writer) {
 		rows := [][]string{{"PATH", "SIZE", "OF", "SECRETS", "OF"}}
 		for _, q := range list {
 			size, secrets := "-", "-"

@@ -10,6 +10,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
@@ -65,10 +66,10 @@ func rekey(c *cli.Context, dial dialer) error {
 			say("the pending share set %.8s was given up; the root key is what it was", set)
 		})
 	}
-	q := client.RekeyRequest{ID: c.String("id"), Shares: c.Int("shares"), Threshold: c.Int("threshold"), Keepers: listed(c.StringSlice("keepers")),
+	q := types.RekeyRequest{ID: c.String("id"), Shares: c.Int("shares"), Threshold: c.Int("threshold"), Keepers: listed(c.StringSlice("keepers")),
 		AllowSingleShare: c.Bool("allow-single-share"), Force: c.Bool("force")}
 	if q.ID == "" {
-		q.ID = client.NewID()
+		q.ID = types.NewID()
 	}
 	say("making a new root key, and giving the Keepers their shares …")
 	heard := noteQuiet(c)
@@ -109,7 +110,7 @@ func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
 		if err != nil || status.Outdated {
 			continue
 		}
-		archived := func(p client.PeerStatus) bool { return p.Archive != nil && !p.Archive.Rehearsal }
+		archived := func(p types.PeerStatus) bool { return p.Archive != nil && !p.Archive.Rehearsal }
 		if !slices.ContainsFunc(status.Peers, archived) {
 			return ""
 		}
@@ -154,7 +155,7 @@ func rekeyFlags(c *cli.Context) error {
 // finishRekey reports the work that continues after a rekey. The peers take the new root key,
 // keys of the previous one are rotated, and records are re-encrypted. If all is false, it asks
 // only once.
-func finishRekey(ctx context.Context, cl *client.Client, all bool, say func(string, ...any)) (client.KeysAnswer, error) {
+func finishRekey(ctx context.Context, cl *client.Client, all bool, say func(string, ...any)) (types.KeysAnswer, error) {
 	said, peers := "", 0
 	for {
 		keys, err := cl.Keys(ctx)
@@ -187,7 +188,7 @@ func finishRekey(ctx context.Context, cl *client.Client, all bool, say func(stri
 }
 
 // peersOn returns the number of peers that use the root key of a share set.
-func peersOn(ctx context.Context, cl *client.Client, set *client.ShareSet) (n int, err error) {
+func peersOn(ctx context.Context, cl *client.Client, set *types.ShareSet) (n int, err error) {
 	status, err := cl.Status(ctx)
 	for _, p := range status.Peers {
 		if set != nil && p.ShareSet == set.ID {
@@ -198,7 +199,7 @@ func peersOn(ctx context.Context, cl *client.Client, set *client.ShareSet) (n in
 }
 
 // describeShareSet returns a line about a share set, for 'key status'.
-func describeShareSet(s *client.ShareSet) string {
+func describeShareSet(s *types.ShareSet) string {
 	var names []string
 	for _, name := range s.Keepers {
 		if name != "" {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -140,7 +141,7 @@ func (r *replacement) next(ctx context.Context, cl *client.Client) (replaceStep,
 	if err != nil {
 		return replaceStep{}, err
 	}
-	var old, id *client.PeerStatus
+	var old, id *types.PeerStatus
 	for i, p := range status.Peers {
 		switch p.ID {
 		case r.old:
@@ -184,7 +185,7 @@ func (r *replacement) next(ctx context.Context, cl *client.Client) (replaceStep,
 // removal of the old peer is tried. The leader checks again.
 const replaceLag = 64
 
-func (r replacement) indexOf(status client.Status) (index uint64) {
+func (r replacement) indexOf(status types.Status) (index uint64) {
 	for _, p := range status.Peers {
 		if p.Reachable && p.ID != r.id {
 			index = max(index, p.CommitIndex)

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 )
 
@@ -27,7 +28,7 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 		{"one that lost its vote to the new one", false, true, replacement{}, "is removed", true},
 	} {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			json.NewEncoder(w).Encode(client.Status{Peers: []client.PeerStatus{
+			json.NewEncoder(w).Encode(types.Status{Peers: []types.PeerStatus{
 				{ID: "old", Address: "a:1", Voter: x.old, Reachable: true}, {ID: "new", Address: "b:1", Voter: x.id, Reachable: true}}})
 		}))
 		defer server.Close()

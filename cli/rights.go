@@ -8,7 +8,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -65,7 +65,7 @@ func canI(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	at := slices.IndexFunc(answer.Rights, func(r client.Right) bool { return r.Permission == verb })
+	at := slices.IndexFunc(answer.Rights, func(r types.Right) bool { return r.Permission == verb })
 	allowed, by := at >= 0, ""
 	if allowed {
 		by = answer.Rights[at].By

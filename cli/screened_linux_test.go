@@ -55,7 +55,7 @@ func TestTerminalGetsNoControlCharacters(t *testing.T) {
 }
 
 // A watch that does not fit the terminal advises a command that shows the rest there.
-func TestHintOnASmallTerminal(t *testing.T) {
+func TestLongHintOnASmallTerminal(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	// show runs a command on a terminal of five lines, and returns the first line with words.

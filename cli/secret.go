@@ -17,6 +17,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -102,7 +103,7 @@ func putSecret(c *cli.Context, dial dialer) error {
 	return showWritten(c, answer)
 }
 
-func showWritten(c *cli.Context, answer client.ChangeAnswer) error {
+func showWritten(c *cli.Context, answer types.ChangeAnswer) error {
 	return show(c, answer, func(io.Writer) {
 		fmt.Fprintf(c.App.ErrWriter, "written: %s, version %d\n", c.Args().First(), answer.Version)
 	})
@@ -308,8 +309,8 @@ func listSecrets(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	request := client.ListRequest{Prefix: c.Args().First(), Folders: c.Bool("folders"), Limit: 10_000}
-	all, printed := client.ListAnswer{Keys: []string{}}, 0
+	request := types.ListRequest{Prefix: c.Args().First(), Folders: c.Bool("folders"), Limit: 10_000}
+	all, printed := types.ListAnswer{Keys: []string{}}, 0
 	for page, err := range cl.Pages(ctx, request) {
 		if err != nil {
 			return err
@@ -383,7 +384,7 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	if err := arguments(c, 1, -1); err != nil {
 		return err
 	}
-	q := client.MetadataRequest{Path: c.Args().First(), Custom: map[string]*string{}}
+	q := types.MetadataRequest{Path: c.Args().First(), Custom: map[string]*string{}}
 	for _, pair := range c.Args().Tail() {
 		key, value, ok := strings.Cut(pair, "=")
 		if !ok || key == "" {
@@ -423,7 +424,7 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "metadata changed: %s\n", q.Path) })
 }
 
-func changeVersions(done string, change func(*client.Client, context.Context, string, ...secret.Version) (client.ChangeAnswer, error)) action {
+func changeVersions(done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeAnswer, error)) action {
 	return func(c *cli.Context, dial dialer) error {
 		if err := arguments(c, 1, 1); err != nil {
 			return err

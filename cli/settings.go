@@ -8,7 +8,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 func clusterCommand() *cli.Command {
@@ -42,7 +42,7 @@ func getSettings(c *cli.Context, dial dialer) error {
 	return show(c, settings, func(w io.Writer) { printSettings(w, settings) })
 }
 
-func printSettings(w io.Writer, s client.Settings) {
+func printSettings(w io.Writer, s types.Settings) {
 	table(w, []string{"max_versions", strconv.FormatUint(uint64(s.MaxVersions), 10)},
 		[]string{"state_limit_bytes", strconv.FormatUint(s.StateLimitBytes, 10)},
 		[]string{"wire_recovery", onOff(s.WireRecovery)}, []string{"index_reads", onOff(s.IndexReads)})
@@ -74,7 +74,7 @@ func setSettings(c *cli.Context, dial dialer) error {
 	return show(c, settings, func(io.Writer) { fmt.Fprintln(c.App.ErrWriter, "changed:", strings.Join(c.Args().Slice(), ", ")) })
 }
 
-func parseSettings(pairs []string) (q client.SettingsRequest, err error) {
+func parseSettings(pairs []string) (q types.SettingsRequest, err error) {
 	given := map[string]bool{}
 	for _, pair := range pairs {
 		name, value, ok := strings.Cut(pair, "=")

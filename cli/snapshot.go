@@ -14,7 +14,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
@@ -152,7 +152,7 @@ func listSnapshots(c *cli.Context) error {
 }
 
 // shares returns the decrypted recovery shares that the flags name.
-func shares(c *cli.Context) (list []client.RestoreRequest, err error) {
+func shares(c *cli.Context) (list []types.RestoreRequest, err error) {
 	for _, name := range c.StringSlice("share") {
 		share, err := readShare(c, name)
 		if err != nil {

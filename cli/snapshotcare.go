@@ -9,7 +9,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -161,7 +161,7 @@ func drillArchive(c *cli.Context, dial dialer) error {
 	return nil
 }
 
-func printDrill(w io.Writer, d client.DrillAnswer) {
+func printDrill(w io.Writer, d types.DrillAnswer) {
 	if !d.OK {
 		fmt.Fprintf(w, "FAILED on %s after %.1f s: %s\n", d.Peer, d.Seconds, d.Reason)
 		return
@@ -184,7 +184,7 @@ func scheduleSnapshots(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	if change != (client.SettingsRequest{}) {
+	if change != (types.SettingsRequest{}) {
 		if _, err := cl.PutSettings(ctx, change); err != nil {
 			return needsRole(err, "superuser")
 		}
@@ -196,7 +196,7 @@ func scheduleSnapshots(c *cli.Context, dial dialer) error {
 	return show(c, answer, func(w io.Writer) { printSchedule(w, answer) })
 }
 
-func scheduleChange(c *cli.Context) (q client.SettingsRequest, err error) {
+func scheduleChange(c *cli.Context) (q types.SettingsRequest, err error) {
 	seconds := func(name string) (*uint64, error) {
 		d := c.Duration(name)
 		switch {
@@ -223,7 +223,7 @@ func scheduleChange(c *cli.Context) (q client.SettingsRequest, err error) {
 	return q, err
 }
 
-func printSchedule(w io.Writer, a client.SnapshotsAnswer) {
+func printSchedule(w io.Writer, a types.SnapshotsAnswer) {
 	every := func(seconds float64) string {
 		if seconds == 0 {
 			return "never"
@@ -269,7 +269,7 @@ func printSchedule(w io.Writer, a client.SnapshotsAnswer) {
 	table(w, rows...)
 }
 
-func lastDrill(list []client.DrillAnswer) string {
+func lastDrill(list []types.DrillAnswer) string {
 	switch {
 	case len(list) == 0:
 		return "none yet"
@@ -279,14 +279,14 @@ func lastDrill(list []client.DrillAnswer) string {
 	return shortTime(list[0].Time) + ", FAILED"
 }
 
-func retentionText(r client.Retention) string {
-	if r == (client.Retention{}) {
+func retentionText(r types.Retention) string {
+	if r == (types.Retention{}) {
 		return "everything stays"
 	}
 	return fmt.Sprintf("%d newest, %d hourly, %d daily, %d weekly, %d monthly; after each drill that succeeds", max(r.Minimum, 1), r.Hourly, r.Daily, r.Weekly, r.Monthly)
 }
 
-func prunedText(p client.Pruned) string {
+func prunedText(p types.Pruned) string {
 	text := fmt.Sprintf("%s: %s deleted, %d stay", shortTime(p.Time), count(p.Deleted, "object"), p.Kept)
 	if p.Retained > 0 {
 		text += fmt.Sprintf(", %d more kept by the store's retention", p.Retained)

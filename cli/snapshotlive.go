@@ -10,7 +10,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -88,15 +88,15 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if err := arguments(c, 0, 0); err != nil {
 		return err
 	}
-	q := client.RestoreArchiveRequest{Incarnation: c.Uint64("incarnation"), Confirm: c.String("confirm")}
+	q := types.RestoreArchiveRequest{Incarnation: c.Uint64("incarnation"), Confirm: c.String("confirm")}
 	var err error
 	if q.Index, q.Time, err = atFlag(c); err != nil {
 		return err
 	}
 	// An empty value, from an unset variable, must not mean "everything".
 	if c.IsSet("path") || c.IsSet("prefix") {
-		q.Only = &client.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
-		if c.IsSet("path") && c.IsSet("prefix") || *q.Only == (client.Selection{}) {
+		q.Only = &types.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
+		if c.IsSet("path") && c.IsSet("prefix") || *q.Only == (types.Selection{}) {
 			return usage("give either --path or --prefix, and not an empty one")
 		}
 	}
@@ -104,7 +104,7 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	plan, err := cl.RestoreArchive(ctx, q, func(l client.RestoreLine) { restoreProgress(c, l) })
+	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreLine) { restoreProgress(c, l) })
 	endProgress(c)
 	if err != nil {
 		return interrupted(ctx, needsRole(err, "superuser"))
@@ -133,7 +133,7 @@ func interrupted(ctx context.Context, err error) error {
 }
 
 // restoreProgress overwrites one line of a terminal.
-func restoreProgress(c *cli.Context, l client.RestoreLine) {
+func restoreProgress(c *cli.Context, l types.RestoreLine) {
 	if !isTerminal(c.App.ErrWriter) || l.Step == "" {
 		return
 	}
@@ -147,7 +147,7 @@ func restoreProgress(c *cli.Context, l client.RestoreLine) {
 	_ = control(c.App.ErrWriter, fmt.Sprintf("\r\x1b[K%d of %d %s", l.Done, l.Total, what))
 }
 
-func printPlan(w io.Writer, p client.RestorePlan) {
+func printPlan(w io.Writer, p types.RestorePlan) {
 	if p.Snapshot == "" { // already restored by an earlier run, so the archive was not read again
 		fmt.Fprintf(w, "the state of index %d of incarnation %d is restored\n", p.Index, p.Incarnation)
 		return
@@ -165,7 +165,7 @@ func printPlan(w io.Writer, p client.RestorePlan) {
 		newest = ", the newest change of " + shortTime(*p.NewestChange)
 	}
 	fmt.Fprintf(w, "in the place of index %d%s: %s, %s\n", p.LiveIndex, newest, count(p.LiveSecrets, "secret"), countAs(p.LivePolicies, "policy", "policies"))
-	changes := func(what string, r client.RecordChanges, names client.RecordNames) {
+	changes := func(what string, r types.RecordChanges, names types.RecordNames) {
 		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Appear, r.Vanish, r.Change)
 		printNames(w, r, names)
 	}
@@ -178,7 +178,7 @@ func printPlan(w io.Writer, p client.RestorePlan) {
 }
 
 // printNames lists the records that a restore removes, brings back and changes.
-func printNames(w io.Writer, counts client.RecordChanges, names client.RecordNames) {
+func printNames(w io.Writer, counts types.RecordChanges, names types.RecordNames) {
 	list := func(verb string, names []string, total uint64) {
 		for _, name := range names {
 			fmt.Fprintf(w, "    %-8s  %s\n", verb, name)
@@ -193,7 +193,7 @@ func printNames(w io.Writer, counts client.RecordChanges, names client.RecordNam
 }
 
 // printSelected prints the plan or the result of a restore of selected secrets.
-func printSelected(w, notes io.Writer, p client.RestorePlan) {
+func printSelected(w, notes io.Writer, p types.RestorePlan) {
 	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n", p.Index, p.Incarnation, shortTime(*p.Stored))
 	fmt.Fprintf(w, "  secrets: %d return, %d change, %d have that value already, %d left out as deleted\n",
 		p.SecretChanges.Appear, p.SecretChanges.Change, p.Unchanged, p.Deleted)

@@ -11,7 +11,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
@@ -45,7 +45,7 @@ func showStatus(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	var status client.Status
+	var status types.Status
 	err = waited(ctx, c, func(ctx context.Context) (bool, error) {
 		status, err = cl.Status(ctx)
 		return err == nil && serves(status) && len(idle(status)) == 0, err
@@ -63,10 +63,10 @@ func showStatus(c *cli.Context, dial dialer) error {
 }
 
 // serves reports whether the cluster answers requests for secrets.
-func serves(s client.Status) bool { return whyNot(s) == "" }
+func serves(s types.Status) bool { return whyNot(s) == "" }
 
 // idle returns the peers that do not serve.
-func idle(s client.Status) (ids []string) {
+func idle(s types.Status) (ids []string) {
 	for _, p := range s.Peers {
 		if p.Sealed || !p.Reachable || p.Draining {
 			ids = append(ids, p.ID)
@@ -79,26 +79,26 @@ func idle(s client.Status) (ids []string) {
 const statusPatience = "10s"
 
 // clusterState returns the state of the cluster in a few words.
-func clusterState(s client.Status) string {
+func clusterState(s types.Status) string {
 	if why := whyNot(s); why != "" {
 		return why
 	}
 	switch idle := idle(s); {
 	case len(idle) > 0:
 		return "serving, but not " + strings.Join(idle, ", ")
-	case slices.ContainsFunc(s.Peers, func(p client.PeerStatus) bool { return p.AuditFault != "" }):
+	case slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.AuditFault != "" }):
 		return "serving, with a fault in an audit log"
 	}
 	return "serving"
 }
 
 // whyNot says why the cluster answers no requests for secrets, or "" if it does.
-func whyNot(s client.Status) string {
-	removed := func(p client.PeerStatus) bool { return p.ID == s.AskedPeer && p.State == "removed" }
+func whyNot(s types.Status) string {
+	removed := func(p types.PeerStatus) bool { return p.ID == s.AskedPeer && p.State == "removed" }
 	switch {
 	case slices.ContainsFunc(s.Peers, removed):
 		return s.AskedPeer + " was removed from the cluster: stop it, or ask another"
-	case s.ClusterID == "" && slices.ContainsFunc(s.Peers, func(p client.PeerStatus) bool { return p.State == "leader" }):
+	case s.ClusterID == "" && slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "leader" }):
 		return s.AskedPeer + " takes no part in it, and the reason stands below; ask another peer"
 	case s.ClusterID == "":
 		return "being formed: all peers must be up for that"
@@ -118,13 +118,13 @@ func whyNot(s client.Status) string {
 	return ""
 }
 
-func hasAlarm(s client.Status, kind string) bool {
-	return slices.ContainsFunc(s.Alarms, func(a client.Alarm) bool { return a.Kind == kind })
+func hasAlarm(s types.Status, kind string) bool {
+	return slices.ContainsFunc(s.Alarms, func(a types.Alarm) bool { return a.Kind == kind })
 }
 
 // archiveText says which changes the archive lacks, and so would be lost with all peers. It
 // returns "" without an archive.
-func archiveText(peers []client.PeerStatus) (text string) {
+func archiveText(peers []types.PeerStatus) (text string) {
 	for _, p := range peers {
 		switch a := p.Archive; {
 		case a == nil:
@@ -160,7 +160,7 @@ func archiveText(peers []client.PeerStatus) (text string) {
 }
 
 // auditArchiveText names the peers with closed audit files that are not in the archive.
-func auditArchiveText(peers []client.PeerStatus) (text string) {
+func auditArchiveText(peers []types.PeerStatus) (text string) {
 	for _, p := range peers {
 		if p.Archive == nil || p.Archive.Audit == nil {
 			continue
@@ -177,7 +177,7 @@ func auditArchiveText(peers []client.PeerStatus) (text string) {
 }
 
 // drillText says when the archive was last verified.
-func drillText(s client.Status) string {
+func drillText(s types.Status) string {
 	text := ", never verified"
 	if s.Verified != nil {
 		text = ", last verified snapshot " + shortTime(s.Verified.Time)
@@ -193,7 +193,7 @@ func drillText(s client.Status) string {
 	return text
 }
 
-func printStatus(w io.Writer, s client.Status) {
+func printStatus(w io.Writer, s types.Status) {
 	state := clusterState(s)
 	if rehearsal.Is(s.Incarnation) {
 		state += " (a rehearsal)"
@@ -259,7 +259,7 @@ const silent = 0.5
 
 // lagText says how far p is behind the leader. It adds the time since the last contact if that
 // is long.
-func lagText(p client.PeerStatus, led bool) string {
+func lagText(p types.PeerStatus, led bool) string {
 	text := strconv.FormatUint(p.Lag, 10)
 	if !led { // without a leader, the lag is unknown
 		text = "?"
@@ -273,7 +273,7 @@ func lagText(p client.PeerStatus, led bool) string {
 	return text
 }
 
-func alarmsText(p client.PeerStatus) string {
+func alarmsText(p types.PeerStatus) string {
 	if len(p.Alarms) == 0 {
 		return "-"
 	}
@@ -282,7 +282,7 @@ func alarmsText(p client.PeerStatus) string {
 
 // versions returns the releases of the peers that answer. If there are several, it adds the
 // peers of each.
-func versions(peers []client.PeerStatus) string {
+func versions(peers []types.PeerStatus) string {
 	var list []string
 	who := map[string][]string{}
 	for _, p := range peers {
@@ -310,7 +310,7 @@ func stateText(state string, draining bool) string {
 }
 
 // leaderless says how to get a leader again. It begins with the steps that lose no data.
-func leaderless(s client.Status) string {
+func leaderless(s types.Status) string {
 	voters, up := 0, 0
 	var down []string
 	for _, p := range s.Peers {
@@ -331,8 +331,8 @@ func leaderless(s client.Status) string {
 }
 
 // printTroubles prints each problem once.
-func printTroubles(w io.Writer, s client.Status) {
-	if s.ClusterID != "" && s.Leader == "" && !slices.ContainsFunc(s.Peers, func(p client.PeerStatus) bool { return p.State == "removed" }) {
+func printTroubles(w io.Writer, s types.Status) {
+	if s.ClusterID != "" && s.Leader == "" && !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "removed" }) {
 		fmt.Fprintf(w, "\nno leader: %s\n", leaderless(s))
 	}
 	var reasons []string
@@ -374,7 +374,7 @@ func until(t time.Time) string {
 	return t.UTC().Format("15:04:05Z")
 }
 
-func leaderAnswers(s client.Status) bool {
+func leaderAnswers(s types.Status) bool {
 	for _, p := range s.Peers {
 		if p.ID == s.Leader {
 			return p.Reachable

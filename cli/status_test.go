@@ -7,55 +7,55 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // The first line has the most important fact. Each problem is listed once below.
 func TestPrintStatus(t *testing.T) {
 	t.Parallel()
 	const reason = "0 of 2 shares were found"
-	peer := func(id string, change func(*client.PeerStatus)) client.PeerStatus {
-		p := client.PeerStatus{ID: id, Reachable: true, Voter: true, State: "follower"}
+	peer := func(id string, change func(*types.PeerStatus)) types.PeerStatus {
+		p := types.PeerStatus{ID: id, Reachable: true, Voter: true, State: "follower"}
 		if change != nil {
 			change(&p)
 		}
 		return p
 	}
-	sealed := func(p *client.PeerStatus) { p.Sealed, p.Reason = true, reason }
-	gone := func(p *client.PeerStatus) { p.Reachable, p.Sealed = false, true }
-	whole := client.Status{ClusterID: "c", Leader: "a", Initialised: true}
+	sealed := func(p *types.PeerStatus) { p.Sealed, p.Reason = true, reason }
+	gone := func(p *types.PeerStatus) { p.Reachable, p.Sealed = false, true }
+	whole := types.Status{ClusterID: "c", Leader: "a", Initialised: true}
 	for _, c := range []struct {
 		name   string
-		peers  []client.PeerStatus
-		change func(*client.Status)
+		peers  []types.PeerStatus
+		change func(*types.Status)
 		first  string
 		below  []string
 	}{
-		{"serving", []client.PeerStatus{peer("a", nil), peer("b", nil)}, nil, "serving", nil},
-		{"one sealed", []client.PeerStatus{peer("a", nil), peer("b", sealed)}, nil, "serving, but not b", []string{"sealed: b: " + reason}},
-		{"one gone", []client.PeerStatus{peer("a", nil), peer("b", gone)}, nil, "serving, but not b", nil},
-		{"all sealed", []client.PeerStatus{peer("a", sealed), peer("b", sealed), peer("c", gone)}, nil,
+		{"serving", []types.PeerStatus{peer("a", nil), peer("b", nil)}, nil, "serving", nil},
+		{"one sealed", []types.PeerStatus{peer("a", nil), peer("b", sealed)}, nil, "serving, but not b", []string{"sealed: b: " + reason}},
+		{"one gone", []types.PeerStatus{peer("a", nil), peer("b", gone)}, nil, "serving, but not b", nil},
+		{"all sealed", []types.PeerStatus{peer("a", sealed), peer("b", sealed), peer("c", gone)}, nil,
 			"sealed: no peer has its keys", []string{"sealed: a, b: " + reason}},
-		{"leader gone", []client.PeerStatus{peer("a", gone), peer("b", nil)}, nil, "about to elect a leader: a does not answer", nil},
-		{"no leader", []client.PeerStatus{peer("a", nil)}, func(s *client.Status) { s.Leader = "" }, "without a leader: a majority of the peers must be up",
+		{"leader gone", []types.PeerStatus{peer("a", gone), peer("b", nil)}, nil, "about to elect a leader: a does not answer", nil},
+		{"no leader", []types.PeerStatus{peer("a", nil)}, func(s *types.Status) { s.Leader = "" }, "without a leader: a majority of the peers must be up",
 			[]string{"no leader: 1 of 1 voters answer, which is enough: they elect a leader within seconds, or cannot reach each other at their peer ports"}},
-		{"no majority", []client.PeerStatus{peer("a", nil), peer("b", gone), peer("c", gone)}, func(s *client.Status) { s.Leader = "" }, "without a leader: a majority of the peers must be up",
+		{"no majority", []types.PeerStatus{peer("a", nil), peer("b", gone), peer("c", gone)}, func(s *types.Status) { s.Leader = "" }, "without a leader: a majority of the peers must be up",
 			[]string{"no leader: 1 of 3 voters answer, and 2 must: start b, c with the same settings and data directories as before, or mend the network between the peers. Nothing is lost by that.\n" +
 				"Only when those disks are permanently lost: 'spikectl cluster recover' goes on from one peer, and discards what the others had acknowledged beyond it"}},
-		{"a restore waits", []client.PeerStatus{peer("a", func(p *client.PeerStatus) { p.Sealed, p.State, p.Reason = true, "forming", reason })},
-			func(s *client.Status) { s.ClusterID, s.Initialised, s.Leader = "", false, "" }, "being formed: all peers must be up for that", []string{"sealed: a: " + reason}},
-		{"removed", []client.PeerStatus{peer("a", nil), peer("b", func(p *client.PeerStatus) { p.State = "removed" })}, func(s *client.Status) { s.AskedPeer, s.Leader = "b", "" },
+		{"a restore waits", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.Sealed, p.State, p.Reason = true, "forming", reason })},
+			func(s *types.Status) { s.ClusterID, s.Initialised, s.Leader = "", false, "" }, "being formed: all peers must be up for that", []string{"sealed: a: " + reason}},
+		{"removed", []types.PeerStatus{peer("a", nil), peer("b", func(p *types.PeerStatus) { p.State = "removed" })}, func(s *types.Status) { s.AskedPeer, s.Leader = "b", "" },
 			"b was removed from the cluster: stop it, or ask another", nil},
-		{"new, with a problem", []client.PeerStatus{peer("a", sealed)}, func(s *client.Status) { s.Initialised = false },
+		{"new, with a problem", []types.PeerStatus{peer("a", sealed)}, func(s *types.Status) { s.Initialised = false },
 			"waiting for its root key: run 'spikectl bootstrap'", []string{"sealed: a: " + reason}},
-		{"new", []client.PeerStatus{peer("a", func(p *client.PeerStatus) { p.Sealed = true })}, func(s *client.Status) { s.Initialised = false }, "waiting for its root key: run 'spikectl bootstrap'", nil},
-		{"audit", []client.PeerStatus{peer("a", func(p *client.PeerStatus) { p.AuditFault = "broken" })}, nil,
+		{"new", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.Sealed = true })}, func(s *types.Status) { s.Initialised = false }, "waiting for its root key: run 'spikectl bootstrap'", nil},
+		{"audit", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.AuditFault = "broken" })}, nil,
 			"serving, with a fault in an audit log", []string{"a, audit log: broken"}},
-		{"alarm", []client.PeerStatus{peer("a", func(p *client.PeerStatus) {
-			p.Alarms = []client.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)}}
+		{"alarm", []types.PeerStatus{peer("a", func(p *types.PeerStatus) {
+			p.Alarms = []types.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)}}
 		})}, nil, "serving", []string{"a, alarm disk-stalls since " + shortTime(time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)) + ": look at the disk"}},
-		{"Keepers", []client.PeerStatus{peer("a", nil)}, func(s *client.Status) {
-			s.Keepers = []client.KeeperStatus{{Name: "k1", Health: "empty", Detail: "empty"}, {Name: "k2", Health: "unreachable", Detail: "refused"}}
+		{"Keepers", []types.PeerStatus{peer("a", nil)}, func(s *types.Status) {
+			s.Keepers = []types.KeeperStatus{{Name: "k1", Health: "empty", Detail: "empty"}, {Name: "k2", Health: "unreachable", Detail: "refused"}}
 		}, "serving", []string{"k2: refused"}},
 	} {
 		s := whole
@@ -81,13 +81,13 @@ func TestPrintStatus(t *testing.T) {
 func TestPrintStatusOfSeveralStores(t *testing.T) {
 	t.Parallel()
 	since := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
-	text := printed(client.Status{Peers: []client.PeerStatus{{ID: "a", Archive: &client.ArchiveStatus{Active: true, Stores: []client.ArchiveStore{{Name: "s3://good"}, {Name: "s3://bad", Since: since}}}}}})
+	text := printed(types.Status{Peers: []types.PeerStatus{{ID: "a", Archive: &types.ArchiveStatus{Active: true, Stores: []types.ArchiveStore{{Name: "s3://good"}, {Name: "s3://bad", Since: since}}}}}})
 	if want := "Archive   has everything; s3://bad lags since " + shortTime(since) + ","; !strings.Contains(text, want) {
 		t.Errorf("%q is not in %s", want, text)
 	}
 }
 
-func printed(s client.Status) string {
+func printed(s types.Status) string {
 	var out bytes.Buffer
 	printStatus(&out, s)
 	return out.String()
@@ -96,19 +96,19 @@ func printed(s client.Status) string {
 // The complete status of five peers fits a page of 100 columns.
 func TestPrintStatusPage(t *testing.T) {
 	t.Parallel()
-	s := client.Status{ClusterID: "0123456789abcdef0123456789abcdef", Incarnation: 1, Leader: "nexus-1", Term: 1234, Level: 2, Initialised: true, Threshold: 2, Tolerance: 1,
+	s := types.Status{ClusterID: "0123456789abcdef0123456789abcdef", Incarnation: 1, Leader: "nexus-1", Term: 1234, Level: 2, Initialised: true, Threshold: 2, Tolerance: 1,
 		Secrets: 100000, Policies: 1, StateBytes: 300 << 20, StateLimit: 1 << 30,
-		Keepers: []client.KeeperStatus{{Name: "keeper-1", Index: 1, Health: "good"}, {Name: "keeper-2", Index: 2, Health: "good"}, {Name: "keeper-3", Index: 3, Health: "unreachable"}}}
+		Keepers: []types.KeeperStatus{{Name: "keeper-1", Index: 1, Health: "good"}, {Name: "keeper-2", Index: 2, Health: "good"}, {Name: "keeper-3", Index: 3, Health: "unreachable"}}}
 	expiry := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	for i := range s.Keepers[:2] {
 		s.Keepers[i].ShareSet, s.Keepers[i].LastContact = "89abcdef89abcdef89abcdef89abcdef", &expiry
 	}
-	s.Alarms = []client.Alarm{{Kind: "keepers-few", Detail: "2 of 3 Keepers are good and 2 are needed", Since: expiry}}
-	for i, p := range []client.PeerStatus{
+	s.Alarms = []types.Alarm{{Kind: "keepers-few", Detail: "2 of 3 Keepers are good and 2 are needed", Since: expiry}}
+	for i, p := range []types.PeerStatus{
 		{State: "leader"},
 		{State: "follower", Draining: true, Lag: 12345, LastContact: 12.34},
 		{State: "follower", Sealed: true, Reason: "0 of 2 shares were found", LastContact: 0.1},
-		{State: "candidate", LastContact: -1, Alarms: []client.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: expiry}}, Version: "v1.3.0"},
+		{State: "candidate", LastContact: -1, Alarms: []types.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: expiry}}, Version: "v1.3.0"},
 	} {
 		p.ID, p.Address, p.Voter, p.Reachable, p.Term, p.AuditCount, p.SVIDExpiry = fmt.Sprint("nexus-", i+1), fmt.Sprintf("10.20.30.4%d:8555", i), i != 2, true, 1234, 123456, expiry
 		if p.Version == "" {
@@ -116,7 +116,7 @@ func TestPrintStatusPage(t *testing.T) {
 		}
 		s.Peers = append(s.Peers, p)
 	}
-	s.Peers = append(s.Peers, client.PeerStatus{ID: "nexus-5", Address: "10.20.30.44:8555", Voter: true, Sealed: true})
+	s.Peers = append(s.Peers, types.PeerStatus{ID: "nexus-5", Address: "10.20.30.44:8555", Voter: true, Sealed: true})
 	var out bytes.Buffer
 	printStatus(&out, s)
 	if s.Outdated, s.AskedPeer = true, "nexus-4"; !strings.Contains(printed(s), "\nState     not confirmed by a majority; nexus-4 had 100000 secrets, ") {

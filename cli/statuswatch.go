@@ -12,7 +12,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // watchStatus prints the status repeatedly until it is interrupted. Errors are printed and do
@@ -59,7 +59,7 @@ func watchStatus(c *cli.Context, dial dialer) error {
 
 // draw writes one status in a single write. On a terminal it replaces the previous one, and
 // otherwise follows it.
-func draw(c *cli.Context, screen bool, status client.Status) error {
+func draw(c *cli.Context, screen bool, status types.Status) error {
 	var look bytes.Buffer
 	switch c.String("format") {
 	case "json":

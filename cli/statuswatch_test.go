@@ -13,7 +13,7 @@ import (
 	"testing"
 	"unicode/utf8"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -64,7 +64,7 @@ func TestWatchStatus(t *testing.T) {
 	lines, said, drain, end := run("--format", "json", "status", "--watch", "--interval", "10ms")
 	for range 2 {
 		line, err := lines.ReadBytes('\n')
-		var s client.Status
+		var s types.Status
 		if err != nil || json.Unmarshal(line, &s) != nil || s.Leader != "nexus-1" || len(s.Peers) != 1 {
 			t.Fatalf("%q, %v", line, err)
 		}

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli/internal/devcluster"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
@@ -86,7 +87,7 @@ func (t *tour) walk(ctx context.Context, begin time.Time, wait time.Duration) er
 
 // recall purges the secret of an earlier tour in the same directory.
 func (t *tour) recall(ctx context.Context) error {
-	answer, err := t.operate.List(ctx, client.ListRequest{Prefix: tourPath})
+	answer, err := t.operate.List(ctx, types.ListRequest{Prefix: tourPath})
 	if err != nil || len(answer.Keys) == 0 {
 		return err
 	}
@@ -253,7 +254,7 @@ func (t *tour) readVersion(ctx context.Context, i, version int, want string) err
 }
 
 // alike waits until all peers are up, unsealed, and have the same state.
-func (t *tour) alike(ctx context.Context) (status client.Status, err error) {
+func (t *tour) alike(ctx context.Context) (status types.Status, err error) {
 	err = localcluster.Poll(ctx, func() (err error) {
 		if status, err = t.cluster.Serving(ctx, t.operate); err != nil {
 			return err

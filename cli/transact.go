@@ -9,7 +9,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/strictjson"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -75,7 +75,7 @@ func transact(c *cli.Context, dial dialer) error {
 }
 
 // readTransaction reads the operations. Its errors never repeat the input.
-func readTransaction(name string, stdin io.Reader) (request client.TransactRequest, err error) {
+func readTransaction(name string, stdin io.Reader) (request types.TransactRequest, err error) {
 	in, what := stdin, "standard input"
 	if name != "-" {
 		file, err := os.Open(name)

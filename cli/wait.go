@@ -7,6 +7,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -61,5 +62,5 @@ func passes(err error) bool {
 	case secret.CodeUnknown, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeSealed:
 		return true
 	}
-	return e.Reason == client.ReasonNotCaughtUp || e.Reason == client.ReasonChangeUnderWay
+	return e.Reason == types.ReasonNotCaughtUp || e.Reason == types.ReasonChangeUnderWay
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -45,7 +46,7 @@ func watchSecrets(c *cli.Context, dial dialer) error {
 	}
 	var w *client.Watcher
 	for {
-		var events []client.Event
+		var events []types.Event
 		if w == nil {
 			heard := noteQuietUntil(c, "")
 			w, err = cl.Watch(ctx, options)
@@ -68,7 +69,7 @@ func watchSecrets(c *cli.Context, dial dialer) error {
 }
 
 // printEvents prints one document for each change.
-func printEvents(c *cli.Context, events []client.Event) error {
+func printEvents(c *cli.Context, events []types.Event) error {
 	for _, e := range events {
 		switch c.String("format") {
 		case "json":

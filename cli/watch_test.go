@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -20,7 +20,7 @@ func TestWatch(t *testing.T) {
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 3})
 	su := c.Client(nodetest.Role("superuser"))
 	common := []string{"--address", strings.Join(c.Addresses(), ","), "--socket", c.Socket(nodetest.Role("superuser")), "--trust-root", nodetest.Domain}
-	put := func(path string) client.ChangeAnswer {
+	put := func(path string) types.ChangeAnswer {
 		t.Helper()
 		answer, err := su.Put(context.Background(), path, map[string]string{"k": "canary"}, nil)
 		if err != nil {
@@ -33,14 +33,14 @@ func TestWatch(t *testing.T) {
 		status := Main(ctx, append(common[:len(common):len(common)], args...), strings.NewReader(""), out, &errOut)
 		return status, errOut.String()
 	}
-	for format, want := range map[string]func(client.ChangeAnswer) []string{
-		"table": func(a client.ChangeAnswer) []string {
+	for format, want := range map[string]func(types.ChangeAnswer) []string{
+		"table": func(a types.ChangeAnswer) []string {
 			return []string{fmt.Sprintf("%d  ", a.Index), "  put        w/a  version 1"}
 		},
-		"json": func(a client.ChangeAnswer) []string {
+		"json": func(a types.ChangeAnswer) []string {
 			return []string{fmt.Sprintf(`{"index":%d,"time":"`, a.Index), `"kind":"put","path":"w/a","versions":[1]}`}
 		},
-		"yaml": func(client.ChangeAnswer) []string { return []string{"---"} },
+		"yaml": func(types.ChangeAnswer) []string { return []string{"---"} },
 	} {
 		from := put("other")
 		answer := put("w/a")
@@ -65,7 +65,7 @@ func TestWatch(t *testing.T) {
 		if format == "json" { // one line per change, also for later ones
 			last := put("w/b")
 			line, err = lines.ReadString('\n')
-			var e client.Event
+			var e types.Event
 			if err != nil || json.Unmarshal([]byte(line), &e) != nil || e.Path != "w/b" || e.Index != last.Index {
 				t.Errorf("%q, %v", line, err)
 			}

@@ -31,6 +31,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -162,22 +163,6 @@ func (c *Client) newWriteID() string {
 	return hex.EncodeToString(id[:]) + "." + strconv.FormatUint(c.seen.Load(), 10)
 }
 
-// NewID returns 16 random bytes in hex.
-func NewID() string {
-	var id [16]byte
-	rand.Read(id[:])
-	return hex.EncodeToString(id[:])
-}
-
-// ParseID reads an id that NewID returned.
-func ParseID(text string) (id [16]byte, err error) {
-	b, err := hex.DecodeString(text)
-	if err != nil || len(b) != len(id) || [16]byte(b) == id {
-		return id, secret.Invalid("id", "give 16 random bytes in hex, the same in each repetition")
-	}
-	return [16]byte(b), nil
-}
-
 func (c *Client) patient(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
@@ -189,7 +174,7 @@ func (c *Client) patient(ctx context.Context) (context.Context, context.CancelFu
 func (c *Client) learn(ctx context.Context) error {
 	for try := 0; ; try++ {
 		peer := c.peers[try%len(c.peers)]
-		_, _, err := c.attempt(ctx, peer, http.MethodGet, RouteHealth, nil, "")
+		_, _, err := c.attempt(ctx, peer, http.MethodGet, types.RouteHealth, nil, "")
 		if c.seen.Load() > 0 {
 			return nil
 		}
@@ -220,7 +205,7 @@ func (c *Client) calls(ctx context.Context, method, route string, body []byte, a
 		at := (first + try) % len(c.peers)
 		mark := ""
 		if maybe && writeID != "" {
-			mark = WriteIDRetry
+			mark = types.WriteIDRetry
 		}
 		status, got, err := c.attempt(ctx, c.peers[at], method, route, body, writeID+mark)
 		if err == nil && status == http.StatusOK {
@@ -322,9 +307,9 @@ func (c *Client) attempt(ctx context.Context, peer, method, route string, body [
 		limit = min(limit, max(briefest, time.Until(deadline)/2))
 	}
 	switch route {
-	case RouteKeyRekey:
+	case types.RouteKeyRekey:
 		limit = max(limit, rekeyAttempt)
-	case RouteSnapshotSave, RouteSnapshotDrill:
+	case types.RouteSnapshotSave, types.RouteSnapshotDrill:
 		limit = max(limit, errandAttempt)
 	}
 	return c.attemptWithin(ctx, limit, peer, method, route, body, writeID)
@@ -335,7 +320,7 @@ func (c *Client) attemptWithin(ctx context.Context, limit time.Duration, peer, m
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	status, answer, err = c.exchange(ctx, peer, method, route, body, writeID)
-	if err == nil && status != http.StatusOK && c.refusal(status, answer).Reason == ReasonSVIDEnded {
+	if err == nil && status != http.StatusOK && c.refusal(status, answer).Reason == types.ReasonSVIDEnded {
 		return c.exchange(ctx, peer, method, route, body, writeID)
 	}
 	return status, answer, err
@@ -351,20 +336,20 @@ func (c *Client) exchange(ctx context.Context, peer, method, route string, body 
 	}
 	if method == http.MethodPost {
 		request.Header.Set("Content-Type", "application/json")
-		if deadline, ok := ctx.Deadline(); ok && route != RouteSecretWatch { // a watch carries its own wait
-			request.Header.Set(HeaderTimeout, strconv.FormatInt(allowance(deadline).Milliseconds(), 10))
+		if deadline, ok := ctx.Deadline(); ok && route != types.RouteSecretWatch { // a watch carries its own wait
+			request.Header.Set(types.HeaderTimeout, strconv.FormatInt(allowance(deadline).Milliseconds(), 10))
 		}
 	}
 	if writeID != "" {
-		request.Header.Set(HeaderWriteID, writeID)
+		request.Header.Set(types.HeaderWriteID, writeID)
 		// The Client decides on retries. Without GetBody, Go's HTTP client does not repeat the
 		// request itself.
 		request.GetBody = nil
 	}
 	token, since := c.session.token()
 	if token != "" && c.cfg.IndexReads && method == http.MethodPost && writeID == "" {
-		request.Header.Set(HeaderConsistency, AtIndex)
-		request.Header.Set(HeaderToken, token)
+		request.Header.Set(types.HeaderConsistency, types.AtIndex)
+		request.Header.Set(types.HeaderToken, token)
 	}
 	response, err := c.http.Do(request)
 	if err != nil {
@@ -378,12 +363,12 @@ func (c *Client) exchange(ctx context.Context, peer, method, route string, body 
 	if err != nil {
 		return 0, nil, describe(peer, err)
 	}
-	if index, err := strconv.ParseUint(response.Header.Get(HeaderIndex), 10, 64); err == nil {
+	if index, err := strconv.ParseUint(response.Header.Get(types.HeaderIndex), 10, 64); err == nil {
 		for seen := c.seen.Load(); index > seen && !c.seen.CompareAndSwap(seen, index); seen = c.seen.Load() {
 		}
 	}
 	if c.cfg.IndexReads && method == http.MethodPost && response.StatusCode != http.StatusServiceUnavailable {
-		c.session.answered(response.Header.Get(HeaderToken), since)
+		c.session.answered(response.Header.Get(types.HeaderToken), since)
 	}
 	return response.StatusCode, answer, nil
 }

@@ -6,31 +6,12 @@ import (
 	"fmt"
 	"net"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Failure is the body of the answer to a native request that failed.
-type Failure struct {
-	Code    secret.Code    `json:"code"`
-	Message string         `json:"message"`
-	Reason  string         `json:"reason,omitempty"`
-	Current secret.Version `json:"currentVersion,omitempty"` // newest version, for a conflict
-	// Readable lists the versions that can still be read by number, if the newest one is deleted.
-	Readable []secret.Version `json:"readableVersions,omitempty"`
-	// Operation is the number of the operation that made a transaction fail, from 1.
-	Operation int `json:"operation,omitempty"`
-	// Settled is set in answers to attempts with WriteIDRetry. It means that no attempt of the
-	// change ever takes effect, not even one still in flight.
-	Settled bool   `json:"settled,omitempty"`
-	Request string `json:"requestId,omitempty"`
-}
-
 // ReasonNoSuchHost means that no peer was asked, because its name does not resolve.
 const ReasonNoSuchHost = "no_such_host"
-
-// ReasonSVIDEnded means that the SVID with which the connection was made has ended. The peer has
-// decided nothing, and answers on a connection with a newer SVID.
-const ReasonSVIDEnded = "svid_ended"
 
 // errNotSent marks attempts that ended before anything was sent.
 var errNotSent = errors.New("no connection")
@@ -39,7 +20,7 @@ var errNotSent = errors.New("no connection")
 // whose SVID has usually been renewed since: the next attempt makes a new connection.
 func (c *Client) refusal(status int, body []byte) *secret.Error {
 	e := failure(status, body)
-	if e.Reason == ReasonSVIDEnded {
+	if e.Reason == types.ReasonSVIDEnded {
 		c.http.CloseIdleConnections() // they may have been made with the same SVID
 		e.Code = secret.CodeUnavailable
 	}
@@ -48,7 +29,7 @@ func (c *Client) refusal(status int, body []byte) *secret.Error {
 
 // failure returns the error that the body of an answer describes.
 func failure(status int, body []byte) *secret.Error {
-	var native Failure
+	var native types.Failure
 	if json.Unmarshal(body, &native) == nil && native.Code != "" {
 		return &secret.Error{Code: native.Code, Message: native.Message, Reason: native.Reason, Current: native.Current, Readable: native.Readable, Operation: native.Operation, Settled: native.Settled}
 	}

@@ -3,71 +3,17 @@ package client
 import (
 	"context"
 	"net/http"
-	"time"
+
+	"github.com/spike-ha/spike-ha/api/types"
 )
-
-// Routes for the Keepers.
-const (
-	RouteKeepers       = "/v1/sys/keepers" // GET
-	RouteKeepersVerify = "/v1/sys/keepers/verify"
-)
-
-// KeepersAnswer describes the Keepers as the asked peer found them.
-type KeepersAnswer struct {
-	ShareSet   string       `json:"shareSet"`             // id of the committed set
-	PendingSet string       `json:"pendingSet,omitempty"` // id of a set that is begun but not committed
-	Shares     int          `json:"shares"`
-	Threshold  int          `json:"threshold"`
-	Good       int          `json:"good"` // Keepers that have proven that they hold their share
-	Keepers    []KeeperInfo `json:"keepers"`
-}
-
-// KeeperInfo describes one Keeper. If the Keeper does not answer, its own statements are
-// missing (see Silence).
-type KeeperInfo struct {
-	KeeperStatus
-	Silence string        `json:"silence,omitempty"` // reason why the Keeper's own statements are missing
-	Version string        `json:"version,omitempty"`
-	Started *time.Time    `json:"started,omitempty"`
-	Holds   []KeeperSlot  `json:"holds"`
-	Askers  []KeeperAsker `json:"askers"` // identities that sent it requests recently, latest first
-}
-
-// KeeperStatus describes one Keeper as the asked peer found it.
-type KeeperStatus struct {
-	Name   string `json:"name"`
-	Index  int    `json:"shareIndex"`
-	Health string `json:"health"` // good, held, empty, wrong, stale, foreign, refusing, unreachable, unknown
-	Detail string `json:"detail,omitempty"`
-	// ShareSet is the id of the set of its share. It is empty if the Keeper has no share.
-	ShareSet string `json:"shareSet,omitempty"`
-	// LastContact is the time of the last answer to the asked peer. It is nil if there was none.
-	LastContact *time.Time `json:"lastContact,omitempty"`
-}
-
-// KeeperSlot is a share that a Keeper claims to hold.
-type KeeperSlot struct {
-	Set     string `json:"set"`
-	Index   int    `json:"index"`
-	Current bool   `json:"current"` // false: the set is begun but not committed
-}
-
-// KeeperAsker is an identity that sent requests to a Keeper.
-type KeeperAsker struct {
-	Peer    string    `json:"peer"` // SPIFFE id
-	Op      string    `json:"op"`   // fetch, place, prove, …
-	Count   uint64    `json:"count"`
-	Refused uint64    `json:"refused,omitempty"` // requests refused because there were too many
-	Last    time.Time `json:"last"`
-}
 
 // Keepers returns the latest known state of the Keepers.
-func (c *Client) Keepers(ctx context.Context) (answer KeepersAnswer, err error) {
-	return answer, c.call(ctx, http.MethodGet, RouteKeepers, nil, &answer, "")
+func (c *Client) Keepers(ctx context.Context) (answer types.KeepersAnswer, err error) {
+	return answer, c.call(ctx, http.MethodGet, types.RouteKeepers, nil, &answer, "")
 }
 
 // VerifyKeepers makes every Keeper prove its share now. It returns CodeSealed if no asked peer
 // is unsealed, because sealed peers cannot check the proofs.
-func (c *Client) VerifyKeepers(ctx context.Context) (KeepersAnswer, error) {
-	return read[KeepersAnswer](ctx, c, RouteKeepersVerify, struct{}{})
+func (c *Client) VerifyKeepers(ctx context.Context) (types.KeepersAnswer, error) {
+	return read[types.KeepersAnswer](ctx, c, types.RouteKeepersVerify, struct{}{})
 }

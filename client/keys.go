@@ -4,102 +4,26 @@ import (
 	"context"
 	"net/http"
 	"time"
+
+	"github.com/spike-ha/spike-ha/api/types"
 )
-
-// Routes for the keys of the cluster.
-const (
-	RouteKeys           = "/v1/sys/keys" // GET
-	RouteKeyRotate      = "/v1/sys/keys/rotate"
-	RouteKeyPrune       = "/v1/sys/keys/prune"
-	RouteKeyRekey       = "/v1/sys/keys/rekey"
-	RouteKeyRekeyCancel = "/v1/sys/keys/rekey/cancel"
-)
-
-// KeysAnswer describes the keys of the cluster, without the keys themselves.
-type KeysAnswer struct {
-	Epochs []KeyEpoch `json:"epochs"`
-	// Stale is the number of records under a retired data key. They are being re-encrypted. Records
-	// is the number of records under any data key.
-	Stale   int `json:"stale"`
-	Records int `json:"records"`
-	// ShareSet is the set whose root key opens the keys. Pending is the set of a rekey that was
-	// begun but not committed. No key is rotated until that rekey is committed or cancelled.
-	ShareSet *ShareSet `json:"shareSet,omitempty"`
-	Pending  *ShareSet `json:"pending,omitempty"`
-	// Inherited reports whether keys are in use that were created under a previous root key. They
-	// are rotated automatically once every peer uses the current root key.
-	Inherited bool `json:"inherited,omitempty"`
-}
-
-// KeyEpoch describes one key. Records is missing if the cluster does not store the data under
-// this key.
-type KeyEpoch struct {
-	Purpose string    `json:"purpose"`
-	ID      string    `json:"id"`
-	Status  string    `json:"status"` // current, retired or archived
-	Created time.Time `json:"created"`
-	Records *int      `json:"records,omitempty"`
-}
-
-// ShareSet describes the shares of a root key, without the shares themselves.
-type ShareSet struct {
-	ID        string   `json:"id"`
-	Shares    int      `json:"shares"`
-	Threshold int      `json:"threshold"`
-	Keepers   []string `json:"keepers"` // Keepers of share 1, 2, …; empty for a share without a Keeper
-}
-
-// RotateRequest asks for new keys. Without purposes, it rotates every key that can be rotated.
-type RotateRequest struct {
-	Purposes []string `json:"purposes,omitempty"`
-}
-
-// PruneKeysRequest deletes the archived keys that left the live peers before a time.
-type PruneKeysRequest struct {
-	Before time.Time `json:"before"`
-}
-
-// PruneKeysAnswer holds the number of deleted keys.
-type PruneKeysAnswer struct {
-	Pruned int `json:"pruned"`
-}
-
-// RekeyRequest asks for a new root key.
-type RekeyRequest struct {
-	// ID is 16 random bytes in hex. A repeated request must have the same ID, so that a committed
-	// rekey is not done again.
-	ID string `json:"id"`
-	// Shares and Threshold default to one share per Keeper, and to more than half of the shares.
-	Shares    int `json:"shares,omitempty"`
-	Threshold int `json:"threshold,omitempty"`
-	// Keepers are the names of the Keepers that get a share. An empty list means all that the asked
-	// peer knows.
-	Keepers          []string `json:"keepers,omitempty"`
-	AllowSingleShare bool     `json:"allowSingleShare,omitempty"` // permits a threshold of 1 with more than one share
-	Force            bool     `json:"force,omitempty"`            // permits it although some members are silent
-}
-
-// CancelAnswer holds the id of the cancelled share set, or "" if none was pending.
-type CancelAnswer struct {
-	ShareSet string `json:"shareSet,omitempty"`
-}
 
 // Keys describes the keys of the cluster.
-func (c *Client) Keys(ctx context.Context) (keys KeysAnswer, err error) {
-	return keys, c.call(ctx, http.MethodGet, RouteKeys, nil, &keys, "")
+func (c *Client) Keys(ctx context.Context) (keys types.KeysAnswer, err error) {
+	return keys, c.call(ctx, http.MethodGet, types.RouteKeys, nil, &keys, "")
 }
 
 // RotateKeys creates a new key for each purpose, or for all that can be rotated if purposes is
 // empty. If an answer is lost, the request is repeated and may rotate twice. That does no harm.
 func (c *Client) RotateKeys(ctx context.Context, purposes ...string) error {
-	_, err := c.alter(ctx, RouteKeyRotate, RotateRequest{purposes})
+	_, err := c.alter(ctx, types.RouteKeyRotate, types.RotateRequest{Purposes: purposes})
 	return err
 }
 
 // PruneKeys deletes the archived keys that left the live peers before a time. It may be
 // repeated.
-func (c *Client) PruneKeys(ctx context.Context, before time.Time) (PruneKeysAnswer, error) {
-	return read[PruneKeysAnswer](ctx, c, RouteKeyPrune, PruneKeysRequest{before})
+func (c *Client) PruneKeys(ctx context.Context, before time.Time) (types.PruneKeysAnswer, error) {
+	return read[types.PruneKeysAnswer](ctx, c, types.RouteKeyPrune, types.PruneKeysRequest{Before: before})
 }
 
 // rekeyAttempt is the longest time for one attempt of a rekey, because the peer waits for
@@ -109,17 +33,17 @@ const rekeyAttempt = 30 * time.Second
 // Rekey gives the cluster a new root key with new shares. If q.ID is empty, it uses a new id.
 // To repeat a call with an unknown outcome, set the previous ID. CodeConflict means that a
 // rekey is impossible now. Its Reason and message say why, and nothing was changed.
-func (c *Client) Rekey(ctx context.Context, q RekeyRequest) error {
+func (c *Client) Rekey(ctx context.Context, q types.RekeyRequest) error {
 	if q.ID == "" {
-		q.ID = NewID()
+		q.ID = types.NewID()
 	}
-	_, err := c.alter(ctx, RouteKeyRekey, q)
+	_, err := c.alter(ctx, types.RouteKeyRekey, q)
 	return err
 }
 
 // CancelRekey cancels a rekey that was begun but not committed. It returns the id of its share
 // set, or "" if there is none.
 func (c *Client) CancelRekey(ctx context.Context) (string, error) {
-	answer, err := read[CancelAnswer](ctx, c, RouteKeyRekeyCancel, struct{}{})
+	answer, err := read[types.CancelAnswer](ctx, c, types.RouteKeyRekeyCancel, struct{}{})
 	return answer.ShareSet, err
 }

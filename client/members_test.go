@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -16,7 +17,7 @@ import (
 // The removal of a peer that was never a member is an error.
 func TestRemovalIsRepeated(t *testing.T) {
 	t.Parallel()
-	repeated(t, client.RouteMemberRemove, http.StatusNotFound, secret.CodeNotFound, func(cl *client.Client) error {
+	repeated(t, types.RouteMemberRemove, http.StatusNotFound, secret.CodeNotFound, func(cl *client.Client) error {
 		return cl.RemoveMember(context.Background(), "n1")
 	})
 }
@@ -25,8 +26,8 @@ func TestRemovalIsRepeated(t *testing.T) {
 // key. That is a success. The initialisation of a cluster that had one is an error.
 func TestInitialisationIsRepeated(t *testing.T) {
 	t.Parallel()
-	repeated(t, client.RouteInit, http.StatusConflict, secret.CodeConflict, func(cl *client.Client) error {
-		return cl.Init(context.Background(), client.InitRequest{})
+	repeated(t, types.RouteInit, http.StatusConflict, secret.CodeConflict, func(cl *client.Client) error {
+		return cl.Init(context.Background(), types.InitRequest{})
 	})
 }
 
@@ -71,5 +72,5 @@ func repeated(t *testing.T, route string, status int, code secret.Code, call fun
 
 func fail(w http.ResponseWriter, status int, code secret.Code) {
 	w.WriteHeader(status)
-	json.NewEncoder(w).Encode(client.Failure{Code: code, Message: "as it is"})
+	json.NewEncoder(w).Encode(types.Failure{Code: code, Message: "as it is"})
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -22,20 +23,20 @@ func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 		for _, test := range []struct{ lost, settled bool }{{false, false}, {true, false}, {true, true}} {
 			var asked atomic.Int32
 			server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				w.Header().Set(client.HeaderIndex, "7")
-				if r.URL.Path != client.RouteSecretPut {
+				w.Header().Set(types.HeaderIndex, "7")
+				if r.URL.Path != types.RouteSecretPut {
 					_, _ = w.Write([]byte(`{}`))
 					return
 				}
 				first := asked.Add(1) == 1
-				if marked := strings.HasSuffix(r.Header.Get(client.HeaderWriteID), client.WriteIDRetry); marked == first {
+				if marked := strings.HasSuffix(r.Header.Get(types.HeaderWriteID), types.WriteIDRetry); marked == first {
 					t.Errorf("attempt %d: marked as a retry: %t", asked.Load(), marked)
 				}
 				if first && test.lost {
 					panic(http.ErrAbortHandler)
 				}
 				w.WriteHeader(http.StatusForbidden)
-				_ = json.NewEncoder(w).Encode(client.Failure{Code: again, Settled: test.settled})
+				_ = json.NewEncoder(w).Encode(types.Failure{Code: again, Settled: test.settled})
 			}))
 			defer server.Close()
 			cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
@@ -58,7 +59,7 @@ func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 func TestAnswerThatIsNotUnderstood(t *testing.T) {
 	t.Parallel()
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set(client.HeaderIndex, "7")
+		w.Header().Set(types.HeaderIndex, "7")
 		_, _ = w.Write([]byte(`{"version":`))
 	}))
 	defer server.Close()
@@ -83,23 +84,23 @@ func TestExpiredWriteID(t *testing.T) {
 	for _, lost := range []bool{false, true} {
 		var ids []string
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if r.URL.Path != client.RouteSecretPut {
-				w.Header().Set(client.HeaderIndex, "7")
+			if r.URL.Path != types.RouteSecretPut {
+				w.Header().Set(types.HeaderIndex, "7")
 				_, _ = w.Write([]byte(`{}`))
 				return
 			}
-			w.Header().Set(client.HeaderIndex, "300000")
-			id := r.Header.Get(client.HeaderWriteID)
+			w.Header().Set(types.HeaderIndex, "300000")
+			id := r.Header.Get(types.HeaderWriteID)
 			ids = append(ids, id)
 			switch {
 			case lost && len(ids) == 1:
 				panic(http.ErrAbortHandler)
 			case lost:
 				w.WriteHeader(http.StatusGatewayTimeout)
-				_ = json.NewEncoder(w).Encode(client.Failure{Code: secret.CodeUnknown, Reason: secret.ReasonExpired})
+				_ = json.NewEncoder(w).Encode(types.Failure{Code: secret.CodeUnknown, Reason: secret.ReasonExpired})
 			case strings.HasSuffix(id, ".7"):
 				w.WriteHeader(http.StatusGatewayTimeout)
-				_ = json.NewEncoder(w).Encode(client.Failure{Code: secret.CodeExpired})
+				_ = json.NewEncoder(w).Encode(types.Failure{Code: secret.CodeExpired})
 			default:
 				_, _ = w.Write([]byte(`{"version":1}`))
 			}

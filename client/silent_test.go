@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -35,7 +36,7 @@ func TestSilentPeer(t *testing.T) {
 	}
 	for range 3 {
 		limit, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-		answer, err := cl.List(limit, client.ListRequest{})
+		answer, err := cl.List(limit, types.ListRequest{})
 		cancel()
 		if err != nil || len(answer.Keys) != 1 {
 			t.Fatalf("%v, %v", answer, err)
@@ -50,10 +51,10 @@ func TestSilentPeer(t *testing.T) {
 	}
 	brief, cancel := context.WithTimeout(t.Context(), 400*time.Millisecond) // enough for one attempt
 	defer cancel()
-	if _, err := alone.List(brief, client.ListRequest{}); err == nil {
+	if _, err := alone.List(brief, types.ListRequest{}); err == nil {
 		t.Error("the silent peer answered")
 	}
-	if _, err := alone.List(t.Context(), client.ListRequest{}); err != nil || asked.Load() != 2 {
+	if _, err := alone.List(t.Context(), types.ListRequest{}); err != nil || asked.Load() != 2 {
 		t.Errorf("after a call that ran out of time with the silent peer: %v, asked %d times", err, asked.Load())
 	}
 }
@@ -87,7 +88,7 @@ func TestRestoreThatWasLost(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := cl.RestoreArchive(t.Context(), client.RestoreArchiveRequest{Confirm: test.confirm}, nil); secret.CodeOf(err) != test.want {
+		if _, err := cl.RestoreArchive(t.Context(), types.RestoreArchiveRequest{Confirm: test.confirm}, nil); secret.CodeOf(err) != test.want {
 			t.Errorf("%v: %v", test, err)
 		}
 	}

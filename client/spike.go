@@ -8,18 +8,6 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Routes of the SPIKE protocol. The query parameter "action" selects the operation.
-const (
-	WireSecrets  = "/v1/store/secrets"
-	WireMetadata = "/v1/store/secrets/metadata"
-	WirePolicy   = "/v1/acl/policy"
-	WireEncrypt  = "/v1/cipher/encrypt"
-	WireDecrypt  = "/v1/cipher/decrypt"
-	WireRecover  = "/v1/operator/recover"
-	WireRestore  = "/v1/operator/restore"
-	WireVerify   = "/v1/bootstrap/verify"
-)
-
 // Wire calls a route of the SPIKE protocol, and decodes the answer into answer.
 func (c *Client) Wire(ctx context.Context, route, action string, request, answer any) error {
 	body, err := secret.EncodeJSON(request)

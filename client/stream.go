@@ -10,13 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
-)
-
-// Routes that encrypt and decrypt streams. They take and return bytes of any length.
-const (
-	RouteCipherEncrypt = "/v1/cipher/stream/encrypt" // takes and returns bytes of any length
-	RouteCipherDecrypt = "/v1/cipher/stream/decrypt"
 )
 
 // stalled is the longest time without any progress of a stream while the peer is expected to
@@ -30,14 +25,14 @@ const stalled = 2 * time.Minute
 // complete if it ends with io.EOF. Otherwise its error is a *secret.Error, and the data
 // received so far is useless. Cancelling ctx ends the stream.
 func (c *Client) EncryptStream(ctx context.Context, plain io.Reader) (io.ReadCloser, error) {
-	return c.stream(ctx, RouteCipherEncrypt, plain)
+	return c.stream(ctx, types.RouteCipherEncrypt, plain)
 }
 
 // DecryptStream decrypts the output of EncryptStream, at any peer. All data in the answer is
 // authentic. It is complete if it ends with io.EOF. After any other error, it is only the first
 // part.
 func (c *Client) DecryptStream(ctx context.Context, sealed io.Reader) (io.ReadCloser, error) {
-	return c.stream(ctx, RouteCipherDecrypt, sealed)
+	return c.stream(ctx, types.RouteCipherDecrypt, sealed)
 }
 
 func (c *Client) stream(ctx context.Context, route string, body io.Reader) (io.ReadCloser, error) {

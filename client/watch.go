@@ -6,44 +6,9 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
-
-// RouteSecretWatch waits for changes of secrets.
-const RouteSecretWatch = "/v1/secrets/watch"
-
-// WatchRequest selects changes of the secret at Path, or of all secrets whose paths begin with
-// Prefix. If both are empty, it selects all changes.
-type WatchRequest struct {
-	Path   string `json:"path,omitempty"`
-	Prefix string `json:"prefix,omitempty"`
-	// After is the index of any earlier answer of the cluster. The answer has the changes after it.
-	// 0 means "from now on".
-	After uint64 `json:"after,omitempty"`
-	// Incarnation is that of the WatchAnswer with the index After. If it is 0, it is not checked.
-	Incarnation uint64 `json:"incarnation,omitempty"`
-	// WaitSeconds is the longest wait for a change. Values above 20 mean 20.
-	WaitSeconds uint32 `json:"waitSeconds,omitempty"`
-}
-
-// WatchAnswer holds all changes after the requested index up to Index, possibly none. It never
-// splits an entry of the log, and keeps the order of the log. The next request continues after
-// Index, at any peer.
-type WatchAnswer struct {
-	Events      []Event `json:"events"`
-	Index       uint64  `json:"index"`
-	Incarnation uint64  `json:"incarnation"`
-}
-
-// Event is one change of a secret, without its values. Events with the same index took effect
-// together, in the order listed.
-type Event struct {
-	Index    uint64           `json:"index"`
-	Time     time.Time        `json:"time"` // by the clock of the peer that received the change
-	Kind     string           `json:"kind"` // "put", "deleted", "undeleted", "destroyed", "purged", "metadata"
-	Path     string           `json:"path"`
-	Versions []secret.Version `json:"versions,omitempty"` // changed versions; missing for a purge
-}
 
 // WatchOptions selects the secrets to watch: the one at Path, or all whose paths begin with
 // Prefix.
@@ -61,14 +26,14 @@ const watchWait = 10 * time.Second
 // Watcher receives changes. It is not safe for concurrent use.
 type Watcher struct {
 	c       *Client
-	request WatchRequest
+	request types.WatchRequest
 }
 
 // Watch begins a watch. Next then returns every change after o.After, or every change
 // acknowledged after Watch has returned. Each change is returned once and in order, even if
 // different peers answer. The errors are those of Next.
 func (c *Client) Watch(ctx context.Context, o WatchOptions) (*Watcher, error) {
-	w := &Watcher{c: c, request: WatchRequest{Path: o.Path, Prefix: o.Prefix, After: o.After}}
+	w := &Watcher{c: c, request: types.WatchRequest{Path: o.Path, Prefix: o.Prefix, After: o.After}}
 	answer, err := w.poll(ctx)
 	if err != nil {
 		return nil, err
@@ -82,7 +47,7 @@ func (c *Client) Watch(ctx context.Context, o WatchOptions) (*Watcher, error) {
 // Index returns the index after which Next continues. A new watch may begin there.
 func (w *Watcher) Index() uint64 { return w.request.After }
 
-func (w *Watcher) advance(answer WatchAnswer) {
+func (w *Watcher) advance(answer types.WatchAnswer) {
 	w.request.After, w.request.Incarnation = answer.Index, answer.Incarnation
 }
 
@@ -96,7 +61,7 @@ func (w *Watcher) advance(answer WatchAnswer) {
 //   - secret.CodeDenied: the right was revoked.
 //   - The error of ctx, if ctx ended.
 //   - The errors of other calls, if no peer answered within the Client's Patience.
-func (w *Watcher) Next(ctx context.Context) ([]Event, error) {
+func (w *Watcher) Next(ctx context.Context) ([]types.Event, error) {
 	w.request.WaitSeconds = uint32(watchWait / time.Second)
 	for {
 		answer, err := w.poll(ctx)
@@ -111,7 +76,7 @@ func (w *Watcher) Next(ctx context.Context) ([]Event, error) {
 }
 
 // poll asks the peers until one answers.
-func (w *Watcher) poll(ctx context.Context) (answer WatchAnswer, err error) {
+func (w *Watcher) poll(ctx context.Context) (answer types.WatchAnswer, err error) {
 	body, err := secret.EncodeJSON(w.request)
 	if err != nil {
 		return answer, err
@@ -123,7 +88,7 @@ func (w *Watcher) poll(ctx context.Context) (answer WatchAnswer, err error) {
 	var told error           // last error of a peer; CodeForgotten has priority
 	for try := 0; ; try++ {
 		at := (int(c.prefer.Load()) + try) % len(c.peers)
-		status, got, err := c.attemptWithin(patience, c.cfg.Attempt+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost, RouteSecretWatch, body, "")
+		status, got, err := c.attemptWithin(patience, c.cfg.Attempt+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost, types.RouteSecretWatch, body, "")
 		if err == nil && status == http.StatusOK {
 			if try > 0 {
 				c.prefer.Store(uint32(at))

@@ -8,19 +8,20 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
 // peersThat returns a client of servers that answer watches.
-func peersThat(t *testing.T, answer ...func(http.ResponseWriter, client.WatchRequest)) *client.Client {
+func peersThat(t *testing.T, answer ...func(http.ResponseWriter, types.WatchRequest)) *client.Client {
 	t.Helper()
 	var addresses []string
 	var config client.Config
 	for _, a := range answer {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			var q client.WatchRequest
-			if err := json.NewDecoder(r.Body).Decode(&q); err != nil || r.URL.Path != client.RouteSecretWatch || r.URL.RawQuery != "" {
+			var q types.WatchRequest
+			if err := json.NewDecoder(r.Body).Decode(&q); err != nil || r.URL.Path != types.RouteSecretWatch || r.URL.RawQuery != "" {
 				t.Errorf("asked %s: %v", r.URL, err)
 			}
 			a(w, q)
@@ -39,9 +40,9 @@ func peersThat(t *testing.T, answer ...func(http.ResponseWriter, client.WatchReq
 }
 
 func batch(w http.ResponseWriter, index uint64, paths ...string) {
-	answer := client.WatchAnswer{Index: index, Incarnation: 7}
+	answer := types.WatchAnswer{Index: index, Incarnation: 7}
 	for _, p := range paths {
-		answer.Events = append(answer.Events, client.Event{Index: index, Kind: "put", Path: p})
+		answer.Events = append(answer.Events, types.Event{Index: index, Kind: "put", Path: p})
 	}
 	json.NewEncoder(w).Encode(answer)
 }
@@ -52,14 +53,14 @@ func TestWatchResumes(t *testing.T) {
 	t.Parallel()
 	var cut atomic.Bool
 	cl := peersThat(t,
-		func(w http.ResponseWriter, q client.WatchRequest) {
+		func(w http.ResponseWriter, q types.WatchRequest) {
 			if q.After == 0 {
 				batch(w, 10)
 				return
 			}
 			fail(w, http.StatusGone, secret.CodeForgotten)
 		},
-		func(w http.ResponseWriter, q client.WatchRequest) {
+		func(w http.ResponseWriter, q types.WatchRequest) {
 			switch {
 			case q.After != 10 && q.After != 11 || q.Incarnation != 7 || q.WaitSeconds == 0:
 				t.Errorf("asked for %+v", q)
@@ -71,7 +72,7 @@ func TestWatchResumes(t *testing.T) {
 				batch(w, 12, "a", "b")
 			}
 		},
-		func(w http.ResponseWriter, _ client.WatchRequest) {
+		func(w http.ResponseWriter, _ types.WatchRequest) {
 			fail(w, http.StatusServiceUnavailable, secret.CodeSealed)
 		})
 	w, err := cl.Watch(context.Background(), client.WatchOptions{Prefix: "x/"})
@@ -89,7 +90,7 @@ func TestWatchResumes(t *testing.T) {
 func TestWatchGivesUp(t *testing.T) {
 	t.Parallel()
 	var asked atomic.Int32
-	forgotten := func(w http.ResponseWriter, _ client.WatchRequest) {
+	forgotten := func(w http.ResponseWriter, _ types.WatchRequest) {
 		asked.Add(1)
 		fail(w, http.StatusGone, secret.CodeForgotten)
 	}
@@ -100,12 +101,12 @@ func TestWatchGivesUp(t *testing.T) {
 	if err := next(context.Background(), peersThat(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeForgotten || asked.Load() != 3 {
 		t.Errorf("%v after %d", err, asked.Load())
 	}
-	denied := func(w http.ResponseWriter, _ client.WatchRequest) { fail(w, http.StatusForbidden, secret.CodeDenied) }
+	denied := func(w http.ResponseWriter, _ types.WatchRequest) { fail(w, http.StatusForbidden, secret.CodeDenied) }
 	if err := next(context.Background(), peersThat(t, forgotten, denied)); secret.CodeOf(err) != secret.CodeDenied {
 		t.Error(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	if err := next(ctx, peersThat(t, func(w http.ResponseWriter, _ client.WatchRequest) {
+	if err := next(ctx, peersThat(t, func(w http.ResponseWriter, _ types.WatchRequest) {
 		cancel()
 		fail(w, http.StatusServiceUnavailable, secret.CodeUnavailable)
 	})); err != context.Canceled {

@@ -37,7 +37,7 @@ func (c *testCluster) knows() {
 }
 
 // All peers get new addresses at the same time, and each is started with the new addresses of all.
-func TestAllPeersMoveAtOnce(t *testing.T) {
+func TestSlowAllPeersMoveAtOnce(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -66,7 +66,7 @@ func TestAllPeersMoveAtOnce(t *testing.T) {
 // The peers move one after the other, and the others are not reconfigured. They find a moved peer
 // because it finds one of them. In the end, each configured address is out of date, except for a
 // peer's own.
-func TestPeersMoveUnannounced(t *testing.T) {
+func TestSlowPeersMoveUnannounced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	first := slices.Clone(c.peers)
@@ -152,7 +152,7 @@ func TestMovesAreChecked(t *testing.T) {
 }
 
 // A learner can move like any other peer, and stays without a vote.
-func TestLearnerMoves(t *testing.T) {
+func TestSlowLearnerMoves(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {

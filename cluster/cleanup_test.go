@@ -9,7 +9,7 @@ import (
 
 // Two of five members die and are removed, one after the other. A third dead member stays, because
 // at least three voters must stay.
-func TestDeadMembersAreRemoved(t *testing.T) {
+func TestSlowDeadMembersAreRemoved(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3", "n4", "n5")
 	var mu sync.Mutex

@@ -169,7 +169,7 @@ func problem(t *testing.T, n *Node, is error, words string) {
 }
 
 // The coordinator dies at each step of a cold start. After a restart, it continues.
-func TestColdStartSurvivesACrashAtEachStep(t *testing.T) {
+func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 	t.Parallel()
 	errCrash := errors.New("crashed")
 	for step, crash := range map[string]func(reached func(), cfg *Config, o *origin){
@@ -258,7 +258,7 @@ func TestColdStartSurvivesACrashAtEachStep(t *testing.T) {
 
 // A peer removes incomplete data of an earlier attempt, to which no marker refers, and writes it
 // again.
-func TestColdStartDropsHalfASeed(t *testing.T) {
+func TestSlowColdStartDropsHalfASeed(t *testing.T) {
 	t.Parallel()
 	c, v := newTestCluster(t, "n1", "n2"), newVault("a")
 	c.restores(v, func(_ string, _ *Config, o *origin) { o.vault.refuse = errors.New("not now") })
@@ -281,7 +281,7 @@ func TestColdStartDropsHalfASeed(t *testing.T) {
 
 // Two sets of peers try to begin from the same state. One succeeds, and the other permanently
 // reports why it does not.
-func TestColdStartOfTwoSets(t *testing.T) {
+func TestSlowColdStartOfTwoSets(t *testing.T) {
 	t.Parallel()
 	v := newVault("a")
 	one, two := newTestCluster(t, "n1", "n2"), newTestCluster(t, "n1", "n2")
@@ -314,7 +314,7 @@ func TestColdStartOfTwoSets(t *testing.T) {
 }
 
 // A cold start needs all peers to answer, to be empty, and to have the same configuration.
-func TestColdStartRefuses(t *testing.T) {
+func TestSlowColdStartRefuses(t *testing.T) {
 	t.Parallel()
 	t.Run("one is missing", func(t *testing.T) {
 		t.Parallel()
@@ -440,7 +440,7 @@ func TestColdStartEndsThePeersOfBefore(t *testing.T) {
 }
 
 // A peer that was added, and that an operator then removed, stays out.
-func TestColdStartTakesInOnce(t *testing.T) {
+func TestSlowColdStartTakesInOnce(t *testing.T) {
 	t.Parallel()
 	c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
 	var mu sync.Mutex

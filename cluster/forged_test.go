@@ -36,7 +36,7 @@ func (c *testCluster) forge(id string, from uint64) {
 // A changed disk makes a peer win an election. The other peers stop instead of deleting what they
 // have acknowledged, even when they have just started. Without that peer they serve again, with
 // everything.
-func TestForgedDiskDeletesNothing(t *testing.T) {
+func TestSlowForgedDiskDeletesNothing(t *testing.T) {
 	t.Parallel()
 	for name, restarted := range map[string]bool{"the others run": false, "the others were restarted": true} {
 		t.Run(name, func(t *testing.T) {
@@ -82,7 +82,7 @@ func TestForgedDiskDeletesNothing(t *testing.T) {
 
 // A changed disk holds a snapshot far ahead of what the cluster has committed. The peer wins the
 // election, and the others do not install the snapshot.
-func TestForgedSnapshotIsNotInstalled(t *testing.T) {
+func TestSlowForgedSnapshotIsNotInstalled(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = reluctant

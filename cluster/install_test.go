@@ -61,7 +61,7 @@ var patient = Timing{Heartbeat: time.Second, Election: time.Second, Lease: time.
 
 // One peer is down. Another one installs a snapshot, which takes long. The responder answers the leader's
 // heartbeats for the busy peer, and the watchdog does not treat the install as a hang.
-func TestInstallKeepsTheLeader(t *testing.T) {
+func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	t.Parallel()
 	release := make(chan struct{})
 	c := newTestCluster(t, "n1", "n2", "n3")
@@ -125,7 +125,7 @@ func TestInstallKeepsTheLeader(t *testing.T) {
 }
 
 // This test shows why the responder is needed: without it, the leader steps down during such an install.
-func TestInstallWithoutResponderCostsTheLeader(t *testing.T) {
+func TestSlowInstallWithoutResponderCostsTheLeader(t *testing.T) {
 	t.Parallel()
 	release := make(chan struct{})
 	defer close(release)
@@ -152,7 +152,7 @@ func restores(j *journal) int {
 
 // A peer's log contradicts a snapshot at the snapshot's own index. The leader would send the
 // snapshot forever (hashicorp/raft#697). The peer stops, and works after a restart.
-func TestLogThatContradictsASnapshot(t *testing.T) {
+func TestSlowLogThatContradictsASnapshot(t *testing.T) {
 	t.Parallel()
 	c, l, late := withTail(t, func(_, last uint64) uint64 { return last + 20 })
 	c.start(late)
@@ -176,7 +176,7 @@ func TestLogThatContradictsASnapshot(t *testing.T) {
 
 // A peer has uncommitted entries of an earlier term. They must not stay in its log when a later
 // snapshot is installed. Otherwise the peer could send them to others when it leads.
-func TestLogThatEndsBeforeASnapshot(t *testing.T) {
+func TestSlowLogThatEndsBeforeASnapshot(t *testing.T) {
 	t.Parallel()
 	c, l, late := withTail(t, func(first, _ uint64) uint64 { return first - 1 })
 	c.start(late)

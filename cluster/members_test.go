@@ -212,7 +212,7 @@ func TestJoiningSurvivesACrashAtEachStep(t *testing.T) {
 	}
 }
 
-func TestRemovalBelowAQuorumIsRefused(t *testing.T) {
+func TestSlowRemovalBelowAQuorumIsRefused(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = steady
@@ -323,7 +323,7 @@ func TestWipedVoterRejoinsAsLearner(t *testing.T) {
 
 // New peers whose ids AutoJoin names join and vote without an operator, and so does a voter that lost
 // its data, once it was removed. A peer that an operator demotes stays a learner.
-func TestPeersJoinByThemselves(t *testing.T) {
+func TestSlowPeersJoinByThemselves(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
@@ -413,7 +413,7 @@ func TestMemberThatMoved(t *testing.T) {
 
 // All other members were replaced while a peer was down. The peer does not know the members that
 // call it. It accepts them once its settings name one of them.
-func TestAwayWhileAllOthersWereReplaced(t *testing.T) {
+func TestSlowAwayWhileAllOthersWereReplaced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = steady
@@ -526,7 +526,7 @@ func TestAdditionsAreChecked(t *testing.T) {
 }
 
 // A peer with a wrong id, another cluster's data, or an old version cannot join.
-func TestJoinersThatMayNot(t *testing.T) {
+func TestSlowJoinersThatMayNot(t *testing.T) {
 	t.Parallel()
 	c, other := newTestCluster(t, "n1"), newTestCluster(t, "n1")
 	c.tune = func(id string, cfg *Config) {

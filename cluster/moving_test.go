@@ -41,7 +41,7 @@ func TestFollowerOnANarrowLink(t *testing.T) {
 }
 
 // The same holds for a snapshot, whose stream takes even longer.
-func TestSnapshotOnANarrowLink(t *testing.T) {
+func TestSlowSnapshotOnANarrowLink(t *testing.T) {
 	t.Parallel()
 	c, l, late := behind(t, func(_ string, cfg *Config) { cfg.silence = 400 * time.Millisecond })
 	c.propose(l, strings.Repeat("x", 200<<10))

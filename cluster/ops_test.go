@@ -129,7 +129,7 @@ func (l *load) wait(t *testing.T) {
 	l.stop = make(chan struct{})
 }
 
-func TestAcknowledgementsOverPartitions(t *testing.T) {
+func TestSlowAcknowledgementsOverPartitions(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -325,7 +325,7 @@ func TestIdleFollowerCatchesUpAtOnce(t *testing.T) {
 	}
 }
 
-func TestSnapshotsAndCatchingUp(t *testing.T) {
+func TestSlowSnapshotsAndCatchingUp(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(_ string, cfg *Config) { cfg.SnapshotBytes = 64 << 10 }
@@ -465,7 +465,7 @@ func TestCorruptEntryAtStart(t *testing.T) {
 }
 
 // When a checksum does not match at run time, the peer stops without a panic.
-func TestCorruptEntryAtRunTimeStopsThePeer(t *testing.T) {
+func TestSlowCorruptEntryAtRunTimeStopsThePeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = reluctant
@@ -770,7 +770,7 @@ func TestLeadershipMovesAndIsAnnounced(t *testing.T) {
 }
 
 // Connections are replaced before their certificates expire, and the leader keeps its leadership.
-func TestConnectionsAreReplaced(t *testing.T) {
+func TestSlowConnectionsAreReplaced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {

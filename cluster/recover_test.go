@@ -237,7 +237,7 @@ func TestRecoveryAsksWhoIsNewest(t *testing.T) {
 
 // A removed peer is recovered by mistake. The other peers continue without it. Their incarnation is
 // lower now, and the recovered peer tells them so.
-func TestRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
+func TestSlowRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -454,7 +454,7 @@ func TestRecoveryEndsAPeerThatRanOn(t *testing.T) {
 
 // A voter that was down is recovered by mistake, while the other two serve. They continue, even
 // after a restart, and raise an alarm.
-func TestMistakenRecoveryEndsNoMajority(t *testing.T) {
+func TestSlowMistakenRecoveryEndsNoMajority(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(_ string, cfg *Config) { cfg.Timing.Settled = time.Millisecond }

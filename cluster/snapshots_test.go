@@ -64,7 +64,7 @@ func TestRefusedSnapshotIsNotDamaged(t *testing.T) {
 
 // A leader with a damaged snapshot cannot bring a follower up to date. It stops, so that another
 // peer can lead.
-func TestDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
+func TestSlowDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 	t.Parallel()
 	// Most fields of the description are never read, so the test damages the index.
 	for find, place := range map[string][]byte{"meta.json": []byte(`"Index":`), "state.bin": nil} {

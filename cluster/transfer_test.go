@@ -7,7 +7,7 @@ import (
 
 // A voter that is down does not get leadership, neither by name nor as the voter with the longest
 // log. The leader keeps all its abilities. A voter that has just come back can get leadership.
-func TestTransferToAPeerThatIsDown(t *testing.T) {
+func TestSlowTransferToAPeerThatIsDown(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = steady

@@ -8,7 +8,7 @@ import (
 
 // A main loop may wait for its disk longer than the heartbeat timeout. The leader keeps its
 // leadership.
-func TestSlowDiskKeepsTheLeader(t *testing.T) {
+func TestLeaderWithSlowDiskStaysLeader(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	var slow atomic.Int64
@@ -31,7 +31,7 @@ func TestSlowDiskKeepsTheLeader(t *testing.T) {
 
 // With disks so slow that no candidate gets its votes within the election timeout, the peers still
 // elect a leader.
-func TestElectionOnSlowDisks(t *testing.T) {
+func TestSlowElectionOnSlowDisks(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	var slow atomic.Int64
@@ -61,7 +61,7 @@ func TestElectionOnSlowDisks(t *testing.T) {
 
 // The disks of both followers stall repeatedly for twice the heartbeat timeout. No peer starts an
 // election, and all proposals are applied.
-func TestStalledFollowersElectNobody(t *testing.T) {
+func TestSlowStalledFollowersElectNobody(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	var slow atomic.Int64

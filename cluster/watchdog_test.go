@@ -219,7 +219,7 @@ func TestTransferThatNeverEndsStopsTheLeader(t *testing.T) {
 }
 
 // A leader commits none of its entries. It stops only when a majority answers.
-func TestLeaderThatCommitsNothing(t *testing.T) {
+func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
@@ -260,7 +260,7 @@ func TestLeaderThatCommitsNothing(t *testing.T) {
 }
 
 // In these conditions nothing moves, and the watchdog must not stop a peer.
-func TestQuietIsNotStuck(t *testing.T) {
+func TestSlowQuietIsNotStuck(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = handTicked

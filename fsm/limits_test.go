@@ -99,7 +99,7 @@ func TestTransactionAtItsLimits(t *testing.T) {
 }
 
 // A value of the largest size passes through the log, a snapshot, and a restore in place.
-func TestLargestValue(t *testing.T) {
+func TestSlowLargestValue(t *testing.T) {
 	t.Parallel()
 	settings := &fsmpb.Settings{SecretLimitBytes: fsm.MaxSecretValue}
 	m := founded(t, settings)
@@ -307,7 +307,7 @@ func TestQuotasAtTheirLimit(t *testing.T) {
 }
 
 // Apply random commands, with values around the limits.
-func TestWhatIsAppliedCanBeRestored(t *testing.T) {
+func TestSlowWhatIsAppliedCanBeRestored(t *testing.T) {
 	t.Parallel()
 	kinds := slices.Sorted(maps.Keys(extremes))
 	rapid.Check(t, func(t *rapid.T) {

@@ -182,7 +182,7 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 }
 
 // Refusals never evict results, however many there are. The ids of old refusals expire.
-func TestRefusalsPushOutNoResult(t *testing.T) {
+func TestSlowRefusalsPushOutNoResult(t *testing.T) {
 	t.Parallel()
 	m := founded(t, &fsmpb.Settings{WindowEntries: 2})
 	made := do(t, m, with(1, 1, put("a", 0, 1, "one")))

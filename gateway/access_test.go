@@ -16,7 +16,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
@@ -135,7 +135,7 @@ func TestAccess(t *testing.T) {
 		g.createBucket(t, "copies")
 		check(t, errOf(owner.CopyObject(t.Context(), &s3.CopyObjectInput{Bucket: new("copies"), Key: new("a"), CopySource: new("photos/private")})))
 		revoked := map[string]string{"keys/writer": "InvalidAccessKeyId"}
-		for path, err := range g.operator.Names(t.Context(), client.ListRequest{Prefix: "objects/buckets/photos/"}) {
+		for path, err := range g.operator.Names(t.Context(), types.ListRequest{Prefix: "objects/buckets/photos/"}) {
 			check(t, err)
 			revoked[strings.TrimPrefix(path, "objects/")] = "AccessDenied"
 		}

@@ -23,6 +23,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/smithy-go"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway"
@@ -77,7 +78,7 @@ func newWorld(t testing.TB, stores ...string) *world {
 	w.key("writer", "acme", "write")
 	w.key("reader", "acme", "read")
 	w.key("stranger", "other", "own")
-	_, err := w.operator.PutPolicy(t.Context(), client.Policy{Name: "gateway", Permissions: []string{"read", "list", "write"},
+	_, err := w.operator.PutPolicy(t.Context(), types.Policy{Name: "gateway", Permissions: []string{"read", "list", "write"},
 		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.Domain + "/spike/gateway"},
 		Path:     secret.Pattern{Kind: secret.Prefix, Text: "objects/"}})
 	check(t, err)

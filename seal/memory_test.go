@@ -80,7 +80,7 @@ func TestNoKeyStaysInMemoryAfterLock(t *testing.T) {
 }
 
 // The search works: it finds keys that a process keeps on purpose.
-func TestKeysThatAreKeptAreFound(t *testing.T) {
+func TestSlowKeysThatAreKeptAreFound(t *testing.T) {
 	t.Parallel()
 	c := startChild(t, "leaking")
 	_, needles := c.needles(t)

@@ -116,7 +116,7 @@ func TestClaimThatFailed(t *testing.T) {
 // In several stores, too, at most one peer gets an incarnation: while each store fails at times, and
 // while one store lies, by showing each peer only what that peer has stored. If no store fails, one
 // peer gets it.
-func TestClaimInSeveralStores(t *testing.T) {
+func TestSlowClaimInSeveralStores(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(600) {
 		fails, liar := seed%2 == 0, int(seed/2%4) // 3: none lies

@@ -138,7 +138,7 @@ func replayed(t *testing.T, a *snapshot.Archive) (state string, last uint64) {
 // Two peers ship at the same time, stop, and follow one another. The store fails, the log is
 // compacted, and keyrings change. The archive must restore to the state of the log, within a second
 // after the store works again.
-func TestShippers(t *testing.T) {
+func TestSlowShippers(t *testing.T) {
 	t.Parallel()
 	for range 20 {
 		synctest.Test(t, func(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -37,49 +37,49 @@ const (
 	restorePatience = 8 * time.Second
 )
 
-var restoring = rule[client.RestoreRequest]{op: "operator.restore", roles: []secret.Role{secret.RoleRestore}, within: restorePatience, about: aboutShare}
+var restoring = rule[types.RestoreRequest]{op: "operator.restore", roles: []secret.Role{secret.RoleRestore}, within: restorePatience, about: aboutShare}
 
 // Actions returns the table of all actions whose requests and answers are JSON.
 func (a *Admin) Actions() []Action {
 	custody, backup, members := a.cfg.Custody, a.cfg.Backup, a.cfg.Members
 	return []Action{
-		question(a, http.MethodGet, client.RouteStatus, "cluster.status", observers, func(ctx context.Context) (client.Status, error) { return a.cfg.Status(ctx), nil }),
-		order(a, client.RouteInit, rule[client.InitRequest]{op: "cluster.initialise", roles: starters, about: aboutInit}, custody.Initialise),
+		question(a, http.MethodGet, types.RouteStatus, "cluster.status", observers, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
+		order(a, types.RouteInit, rule[types.InitRequest]{op: "cluster.initialise", roles: starters, about: aboutInit}, custody.Initialise),
 
-		change(a, client.RouteRecover, rule[client.RecoverRequest]{op: "operator.recover", roles: recoverers, about: aboutRecover}, custody.RecoveryFiles),
-		order(a, client.RouteRecoverWritten, rule[client.RecoveryWrittenRequest]{op: "operator.recover.written", roles: recoverers, about: aboutWritten}, custody.RecoveryWritten),
-		change(a, client.RouteRestore, restoring, custody.Restore),
-		order(a, client.RouteSeal, rule[client.SealRequest]{op: "operator.seal", roles: superusers, about: aboutSeal}, func(ctx context.Context, q client.SealRequest) error { return custody.SetSealed(ctx, true, q) }),
-		order(a, client.RouteUnseal, rule[client.SealRequest]{op: "operator.unseal", roles: superusers, about: aboutSeal}, func(ctx context.Context, q client.SealRequest) error { return custody.SetSealed(ctx, false, q) }),
+		change(a, types.RouteRecover, rule[types.RecoverRequest]{op: "operator.recover", roles: recoverers, about: aboutRecover}, custody.RecoveryFiles),
+		order(a, types.RouteRecoverWritten, rule[types.RecoveryWrittenRequest]{op: "operator.recover.written", roles: recoverers, about: aboutWritten}, custody.RecoveryWritten),
+		change(a, types.RouteRestore, restoring, custody.Restore),
+		order(a, types.RouteSeal, rule[types.SealRequest]{op: "operator.seal", roles: superusers, about: aboutSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, true, q) }),
+		order(a, types.RouteUnseal, rule[types.SealRequest]{op: "operator.unseal", roles: superusers, about: aboutSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, false, q) }),
 
-		question(a, http.MethodGet, client.RouteKeys, "key.status", readers, custody.Keys),
-		order(a, client.RouteKeyRotate, rule[client.RotateRequest]{op: "key.rotate", roles: superusers, about: aboutRotate}, custody.RotateKeys),
-		change(a, client.RouteKeyPrune, rule[client.PruneKeysRequest]{op: "key.prune", roles: superusers, about: aboutPrune}, custody.PruneKeys),
-		order(a, client.RouteKeyRekey, rule[client.RekeyRequest]{op: "key.rekey", roles: superusers, within: rekeyPatience, about: aboutRekey}, custody.Rekey),
-		change(a, client.RouteKeyRekeyCancel, rule[struct{}]{op: "key.rekey.cancel", roles: superusers}, func(ctx context.Context, _ struct{}) (client.CancelAnswer, error) { return custody.CancelRekey(ctx) }),
-		question(a, http.MethodGet, client.RouteKeepers, "keeper.list", readers, func(ctx context.Context) (client.KeepersAnswer, error) { return custody.Keepers(ctx, false) }),
-		question(a, http.MethodPost, client.RouteKeepersVerify, "keeper.verify", readers, func(ctx context.Context) (client.KeepersAnswer, error) { return custody.Keepers(ctx, true) }),
+		question(a, http.MethodGet, types.RouteKeys, "key.status", readers, custody.Keys),
+		order(a, types.RouteKeyRotate, rule[types.RotateRequest]{op: "key.rotate", roles: superusers, about: aboutRotate}, custody.RotateKeys),
+		change(a, types.RouteKeyPrune, rule[types.PruneKeysRequest]{op: "key.prune", roles: superusers, about: aboutPrune}, custody.PruneKeys),
+		order(a, types.RouteKeyRekey, rule[types.RekeyRequest]{op: "key.rekey", roles: superusers, within: rekeyPatience, about: aboutRekey}, custody.Rekey),
+		change(a, types.RouteKeyRekeyCancel, rule[struct{}]{op: "key.rekey.cancel", roles: superusers}, func(ctx context.Context, _ struct{}) (types.CancelAnswer, error) { return custody.CancelRekey(ctx) }),
+		question(a, http.MethodGet, types.RouteKeepers, "keeper.list", readers, func(ctx context.Context) (types.KeepersAnswer, error) { return custody.Keepers(ctx, false) }),
+		question(a, http.MethodPost, types.RouteKeepersVerify, "keeper.verify", readers, func(ctx context.Context) (types.KeepersAnswer, error) { return custody.Keepers(ctx, true) }),
 
-		inquiry(a, client.RouteAuditSearch, rule[client.AuditSearchRequest]{op: "audit.search", roles: auditors, within: searchPatience, about: aboutSearch},
-			func(q client.AuditSearchRequest) string { return q.Path }, a.search),
+		inquiry(a, types.RouteAuditSearch, rule[types.AuditSearchRequest]{op: "audit.search", roles: auditors, within: searchPatience, about: aboutSearch},
+			func(q types.AuditSearchRequest) string { return q.Path }, a.search),
 
-		question(a, http.MethodGet, client.RouteSnapshots, "snapshot.schedule", readers, backup.Care),
-		change(a, client.RouteSnapshotSave, rule[client.ErrandRequest]{op: "snapshot.save", roles: superusers, within: errandPatience, about: aboutErrand("snapshot ")}, backup.Save),
-		change(a, client.RouteSnapshotDrill, rule[client.ErrandRequest]{op: "snapshot.drill", roles: superusers, within: errandPatience, about: aboutErrand("drill ")}, backup.Drill),
+		question(a, http.MethodGet, types.RouteSnapshots, "snapshot.schedule", readers, backup.Care),
+		change(a, types.RouteSnapshotSave, rule[types.ErrandRequest]{op: "snapshot.save", roles: superusers, within: errandPatience, about: aboutErrand("snapshot ")}, backup.Save),
+		change(a, types.RouteSnapshotDrill, rule[types.ErrandRequest]{op: "snapshot.drill", roles: superusers, within: errandPatience, about: aboutErrand("drill ")}, backup.Drill),
 
-		order(a, client.RouteMemberAdd, rule[client.AddMemberRequest]{op: "cluster.members.add", roles: superusers, about: aboutAdd}, members.Add),
-		order(a, client.RouteMemberPromote, memberRule("promote"), members.Promote),
-		order(a, client.RouteMemberDemote, memberRule("demote"), members.Demote),
-		order(a, client.RouteMemberRemove, memberRule("remove"), members.Remove),
-		order(a, client.RouteMemberTransfer, rule[client.MemberRequest]{op: "cluster.members.transfer", roles: superusers, about: aboutMember}, members.Transfer),
-		order(a, client.RouteMemberDrain, memberRule("drain"), members.Drain),
-		order(a, client.RouteMemberUndrain, memberRule("undrain"), members.Undrain),
+		order(a, types.RouteMemberAdd, rule[types.AddMemberRequest]{op: "cluster.members.add", roles: superusers, about: aboutAdd}, members.Add),
+		order(a, types.RouteMemberPromote, memberRule("promote"), members.Promote),
+		order(a, types.RouteMemberDemote, memberRule("demote"), members.Demote),
+		order(a, types.RouteMemberRemove, memberRule("remove"), members.Remove),
+		order(a, types.RouteMemberTransfer, rule[types.MemberRequest]{op: "cluster.members.transfer", roles: superusers, about: aboutMember}, members.Transfer),
+		order(a, types.RouteMemberDrain, memberRule("drain"), members.Drain),
+		order(a, types.RouteMemberUndrain, memberRule("undrain"), members.Undrain),
 	}
 }
 
 // memberRule returns the rule for a change of one named member.
-func memberRule(change string) rule[client.MemberRequest] {
-	return rule[client.MemberRequest]{op: "cluster.members." + change, roles: superusers, about: func(q client.MemberRequest) (string, error) {
+func memberRule(change string) rule[types.MemberRequest] {
+	return rule[types.MemberRequest]{op: "cluster.members." + change, roles: superusers, about: func(q types.MemberRequest) (string, error) {
 		detail, invalid := aboutMember(q)
 		if q.ID == "" {
 			invalid = secret.Invalid("id", "name the peer")
@@ -100,7 +100,7 @@ const (
 	maxIdentity   = 2048 // bytes of a SPIFFE id, by its specification
 )
 
-func aboutInit(q client.InitRequest) (string, error) {
+func aboutInit(q types.InitRequest) (string, error) {
 	detail := fmt.Sprintf("shares %d, threshold %d", q.Shares, q.Threshold)
 	if q.AllowSingleShare {
 		detail += ", a single share allowed"
@@ -112,7 +112,7 @@ func aboutInit(q client.InitRequest) (string, error) {
 }
 
 // aboutRecover identifies the recipients by a hash, because they are people.
-func aboutRecover(q client.RecoverRequest) (string, error) {
+func aboutRecover(q types.RecoverRequest) (string, error) {
 	h := sha256.New()
 	for _, to := range q.Recipients {
 		fmt.Fprintln(h, to)
@@ -127,15 +127,15 @@ func aboutRecover(q client.RecoverRequest) (string, error) {
 	return detail, nil
 }
 
-func aboutWritten(q client.RecoveryWrittenRequest) (string, error) {
-	set, err := client.ParseID(q.ShareSet)
+func aboutWritten(q types.RecoveryWrittenRequest) (string, error) {
+	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
 		return "", secret.Invalid("shareSet", "give the id that the recovery files name")
 	}
 	return fmt.Sprintf("share set %x", set), nil
 }
 
-func aboutShare(q client.RestoreRequest) (string, error) {
+func aboutShare(q types.RestoreRequest) (string, error) {
 	isID := func(b []byte) bool { return len(b) == 0 || len(b) == 16 }
 	if len(q.Share) != 32 || !isID(q.Cluster) || !isID(q.Set) {
 		return "", &secret.Error{Code: secret.CodeInvalid, Subject: "share", Reason: "share_wrong", Message: "a share has 32 bytes, and the ids of its cluster and set have 16"}
@@ -143,7 +143,7 @@ func aboutShare(q client.RestoreRequest) (string, error) {
 	return "", nil
 }
 
-func aboutSeal(q client.SealRequest) (string, error) {
+func aboutSeal(q types.SealRequest) (string, error) {
 	if len(q.Peer) > maxMemberID {
 		return forced("", q.Force), secret.Invalid("peer", "longer than a peer's id can be")
 	}
@@ -165,7 +165,7 @@ func forced(detail string, force bool) string {
 	return detail + ", forced"
 }
 
-func aboutRotate(q client.RotateRequest) (string, error) {
+func aboutRotate(q types.RotateRequest) (string, error) {
 	tooLong := func(p string) bool { return len(p) > maxPurpose }
 	if len(q.Purposes) > maxPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
 		return "", secret.Invalid("purposes", "there are no such purposes")
@@ -173,7 +173,7 @@ func aboutRotate(q client.RotateRequest) (string, error) {
 	return strings.Join(q.Purposes, " "), nil
 }
 
-func aboutPrune(q client.PruneKeysRequest) (string, error) {
+func aboutPrune(q types.PruneKeysRequest) (string, error) {
 	detail := "archived before " + q.Before.UTC().Format(time.RFC3339)
 	if q.Before.After(time.Now()) {
 		return detail, secret.Invalid("before", "it lies in the future")
@@ -181,7 +181,7 @@ func aboutPrune(q client.PruneKeysRequest) (string, error) {
 	return detail, nil
 }
 
-func aboutRekey(q client.RekeyRequest) (string, error) {
+func aboutRekey(q types.RekeyRequest) (string, error) {
 	detail := fmt.Sprintf("shares %d, threshold %d", q.Shares, q.Threshold)
 	if q.Force {
 		detail += ", force"
@@ -190,7 +190,7 @@ func aboutRekey(q client.RekeyRequest) (string, error) {
 		detail += ", a single share allowed"
 	}
 	wrong := func(name string) bool { return name == "" || len(name) > maxKeeperName }
-	switch _, err := client.ParseID(q.ID); {
+	switch _, err := types.ParseID(q.ID); {
 	case err != nil:
 		return detail, err
 	case len(q.Keepers) > maxKeepers:
@@ -204,7 +204,7 @@ func aboutRekey(q client.RekeyRequest) (string, error) {
 	return detail, nil
 }
 
-func aboutSearch(q client.AuditSearchRequest) (string, error) {
+func aboutSearch(q types.AuditSearchRequest) (string, error) {
 	detail := "since " + q.Since.UTC().Format(time.RFC3339)
 	switch {
 	case len(q.Identity) > maxIdentity:
@@ -224,9 +224,9 @@ func aboutSearch(q client.AuditSearchRequest) (string, error) {
 	return detail, invalid
 }
 
-func aboutErrand(what string) func(client.ErrandRequest) (string, error) {
-	return func(q client.ErrandRequest) (string, error) {
-		id, err := client.ParseID(q.ID)
+func aboutErrand(what string) func(types.ErrandRequest) (string, error) {
+	return func(q types.ErrandRequest) (string, error) {
+		id, err := types.ParseID(q.ID)
 		if err != nil {
 			return "", err
 		}
@@ -234,8 +234,8 @@ func aboutErrand(what string) func(client.ErrandRequest) (string, error) {
 	}
 }
 
-func aboutAdd(q client.AddMemberRequest) (string, error) {
-	detail, invalid := aboutMember(client.MemberRequest{ID: q.ID})
+func aboutAdd(q types.AddMemberRequest) (string, error) {
+	detail, invalid := aboutMember(types.MemberRequest{ID: q.ID})
 	switch {
 	case q.ID == "":
 		invalid = secret.Invalid("id", "name the peer")
@@ -245,7 +245,7 @@ func aboutAdd(q client.AddMemberRequest) (string, error) {
 	return detail, invalid
 }
 
-func aboutMember(q client.MemberRequest) (string, error) {
+func aboutMember(q types.MemberRequest) (string, error) {
 	if len(q.ID) > maxMemberID {
 		return forced("", q.Force), secret.Invalid("id", "longer than a peer's id can be")
 	}
@@ -256,6 +256,6 @@ func aboutMember(q client.MemberRequest) (string, error) {
 	return forced(detail, q.Force), nil
 }
 
-func restoredAt(plan client.RestorePlan) string {
+func restoredAt(plan types.RestorePlan) string {
 	return fmt.Sprintf(", restored at %d", plan.RestoredAt)
 }

@@ -15,7 +15,7 @@ import (
 	"context"
 	"io"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/store"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/secret"
@@ -26,65 +26,65 @@ import (
 type Custody interface {
 	// Initialise creates the root key of a new cluster. CodeConflict means that there already is
 	// one.
-	Initialise(context.Context, client.InitRequest) error
+	Initialise(context.Context, types.InitRequest) error
 	// RecoveryShares returns all shares of the root key. The caller must wipe them.
 	RecoveryShares(context.Context) ([]seal.RecoveryShare, error)
 	// RecoveryFiles returns all shares of the root key, encrypted to the recipients in turn.
-	RecoveryFiles(context.Context, client.RecoverRequest) (client.RecoverAnswer, error)
+	RecoveryFiles(context.Context, types.RecoverRequest) (types.RecoverAnswer, error)
 	// RecoveryWritten records that recovery files were written. CodeConflict means that they are of
 	// another share set.
-	RecoveryWritten(context.Context, client.RecoveryWrittenRequest) error
+	RecoveryWritten(context.Context, types.RecoveryWrittenRequest) error
 	// Restore accepts one recovery share. CodeInvalid means that the share is wrong; the shares
 	// given before still count.
-	Restore(context.Context, client.RestoreRequest) (client.RestoreAnswer, error)
+	Restore(context.Context, types.RestoreRequest) (types.RestoreAnswer, error)
 	// SetSealed seals or unseals the cluster or one peer. It does nothing if that is already so.
-	SetSealed(ctx context.Context, sealed bool, q client.SealRequest) error
-	Keys(context.Context) (client.KeysAnswer, error)
-	RotateKeys(context.Context, client.RotateRequest) error
-	PruneKeys(context.Context, client.PruneKeysRequest) (client.PruneKeysAnswer, error)
+	SetSealed(ctx context.Context, sealed bool, q types.SealRequest) error
+	Keys(context.Context) (types.KeysAnswer, error)
+	RotateKeys(context.Context, types.RotateRequest) error
+	PruneKeys(context.Context, types.PruneKeysRequest) (types.PruneKeysAnswer, error)
 	// Rekey replaces the root key of the cluster. It does so only once for each id.
-	Rekey(context.Context, client.RekeyRequest) error
-	CancelRekey(context.Context) (client.CancelAnswer, error)
+	Rekey(context.Context, types.RekeyRequest) error
+	CancelRekey(context.Context) (types.CancelAnswer, error)
 	// Keepers describes the Keepers. If prove is true, they prove their shares now; CodeSealed
 	// means that this peer cannot verify proofs.
-	Keepers(ctx context.Context, prove bool) (client.KeepersAnswer, error)
+	Keepers(ctx context.Context, prove bool) (types.KeepersAnswer, error)
 }
 
 // Backup manages the archive. Save and Drill may outlast a request, so each request has an id. If
 // the answer is not Done, the work continues, and the caller asks again with the same id.
 type Backup interface {
-	Save(context.Context, client.ErrandRequest) (client.SnapshotAnswer, error)
-	Drill(context.Context, client.ErrandRequest) (client.DrillAnswer, error)
-	Care(context.Context) (client.SnapshotsAnswer, error)
+	Save(context.Context, types.ErrandRequest) (types.SnapshotAnswer, error)
+	Drill(context.Context, types.ErrandRequest) (types.DrillAnswer, error)
+	Care(context.Context) (types.SnapshotsAnswer, error)
 	// Export writes the current state as a single-file archive. It calls begin once, when it knows
 	// the size.
 	Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
-	Restore(ctx context.Context, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (client.RestorePlan, error)
+	Restore(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (types.RestorePlan, error)
 	// RestoreSecrets is Restore for the secrets that q.Only selects. It writes each with put.
-	RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest,
+	RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 		put func(ctx context.Context, path string, values secret.Values, expect secret.Version) error,
-		progress func(client.RestoreLine)) (client.RestorePlan, error)
+		progress func(types.RestoreLine)) (types.RestorePlan, error)
 }
 
 // Members changes the membership of the cluster. CodeConflict means that the cluster refuses the
 // change in its current state, and CodeNotFound that there is no such member.
 type Members interface {
-	Add(context.Context, client.AddMemberRequest) error
-	Promote(context.Context, client.MemberRequest) error
-	Demote(context.Context, client.MemberRequest) error
-	Remove(context.Context, client.MemberRequest) error
-	Transfer(context.Context, client.MemberRequest) error
-	Drain(context.Context, client.MemberRequest) error
-	Undrain(context.Context, client.MemberRequest) error
+	Add(context.Context, types.AddMemberRequest) error
+	Promote(context.Context, types.MemberRequest) error
+	Demote(context.Context, types.MemberRequest) error
+	Remove(context.Context, types.MemberRequest) error
+	Transfer(context.Context, types.MemberRequest) error
+	Drain(context.Context, types.MemberRequest) error
+	Undrain(context.Context, types.MemberRequest) error
 }
 
 // Auditor searches the audit logs of all peers.
 type Auditor interface {
 	// Search returns one page, with the paths of secrets if names is true. CodeSealed means that this
 	// peer has no keys to look for a path, or to decrypt one.
-	Search(ctx context.Context, q client.AuditSearchRequest, names bool) (client.AuditSearchAnswer, error)
+	Search(ctx context.Context, q types.AuditSearchRequest, names bool) (types.AuditSearchAnswer, error)
 }
 
 // Config has the door and the services of an Admin.
@@ -94,7 +94,7 @@ type Config struct {
 	Backup  Backup
 	Members Members
 	Auditor Auditor
-	Status  func(context.Context) client.Status
+	Status  func(context.Context) types.Status
 	// LacksLeader, if set, reports whether this peer knows no leader now.
 	LacksLeader func() bool
 }
@@ -123,14 +123,14 @@ func (a *Admin) RecoveryShares(ctx context.Context, r store.Request) ([]seal.Rec
 }
 
 // search returns one page of an audit search. A sealed peer shows no names.
-func (a *Admin) search(ctx context.Context, r store.Request, q client.AuditSearchRequest) (
-	client.AuditSearchAnswer, error) {
+func (a *Admin) search(ctx context.Context, r store.Request, q types.AuditSearchRequest) (
+	types.AuditSearchAnswer, error) {
 	names := !a.cfg.Door.Sealed() && a.cfg.Door.CanListAll(ctx, r.Caller)
 	return a.cfg.Auditor.Search(ctx, q, names)
 }
 
 // Restore accepts one recovery share.
-func (a *Admin) Restore(ctx context.Context, r store.Request, q client.RestoreRequest) (client.RestoreAnswer, error) {
+func (a *Admin) Restore(ctx context.Context, r store.Request, q types.RestoreRequest) (types.RestoreAnswer, error) {
 	return operate(ctx, a, r, restoring, q, a.cfg.Custody.Restore)
 }
 
@@ -145,7 +145,7 @@ const maxPlanCode = 80
 
 // RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
 // it carries that plan out.
-func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
+func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (plan types.RestorePlan, err error) {
 	restore, object := a.cfg.Backup.Restore, ""
 	if q.Only != nil {
 		restore, object = a.secretsRestorer(r), cmp.Or(q.Only.Path, q.Only.Prefix)
@@ -174,8 +174,8 @@ func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q client.Re
 	return plan, err
 }
 
-type restorer = func(context.Context, client.RestoreArchiveRequest,
-	func(client.RestoreLine)) (client.RestorePlan, error)
+type restorer = func(context.Context, types.RestoreArchiveRequest,
+	func(types.RestoreLine)) (types.RestorePlan, error)
 
 // secretsRestorer returns a restore of selected secrets. Each secret is an ordinary write of the caller
 // of r, with its own write id and its own records in the audit log.
@@ -185,8 +185,8 @@ func (a *Admin) secretsRestorer(r store.Request) restorer {
 		_, err := a.cfg.Door.PutSecret(ctx, r, path, values, &expect)
 		return err
 	}
-	return func(ctx context.Context, q client.RestoreArchiveRequest,
-		tell func(client.RestoreLine)) (client.RestorePlan, error) {
+	return func(ctx context.Context, q types.RestoreArchiveRequest,
+		tell func(types.RestoreLine)) (types.RestorePlan, error) {
 		return a.cfg.Backup.RestoreSecrets(ctx, q, put, tell)
 	}
 }

@@ -17,7 +17,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/admin"
 	"github.com/spike-ha/spike-ha/internal/audit"
@@ -43,7 +43,7 @@ func newWorld() *world {
 	w := new(world)
 	door := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, Recorder: &w.log, Logger: slog.New(slog.DiscardHandler)})
 	w.Admin = admin.New(admin.Config{Door: door, Custody: custody{w}, Backup: backup{w}, Members: members{w}, Auditor: auditor{w},
-		Status: func(context.Context) client.Status { w.ask("status"); return client.Status{Leader: "nexus-1"} }})
+		Status: func(context.Context) types.Status { w.ask("status"); return types.Status{Leader: "nexus-1"} }})
 	return w
 }
 
@@ -124,7 +124,7 @@ func (l *records) take() (lines []string) {
 
 type custody struct{ w *world }
 
-func (c custody) Initialise(_ context.Context, q client.InitRequest) error {
+func (c custody) Initialise(_ context.Context, q types.InitRequest) error {
 	c.w.ask("initialise %+v", q)
 	return nil
 }
@@ -135,71 +135,71 @@ func (c custody) RecoveryShares(context.Context) ([]seal.RecoveryShare, error) {
 	return c.w.shares, nil
 }
 
-func (c custody) RecoveryFiles(_ context.Context, q client.RecoverRequest) (client.RecoverAnswer, error) {
+func (c custody) RecoveryFiles(_ context.Context, q types.RecoverRequest) (types.RecoverAnswer, error) {
 	c.w.ask("files %d", len(q.Recipients))
-	return client.RecoverAnswer{Files: []client.RecoveryFile{{Share: 1}}}, nil
+	return types.RecoverAnswer{Files: []types.RecoveryFile{{Share: 1}}}, nil
 }
 
-func (c custody) RecoveryWritten(_ context.Context, q client.RecoveryWrittenRequest) error {
+func (c custody) RecoveryWritten(_ context.Context, q types.RecoveryWrittenRequest) error {
 	c.w.ask("written %s", q.ShareSet)
 	return nil
 }
 
-func (c custody) Restore(_ context.Context, q client.RestoreRequest) (client.RestoreAnswer, error) {
+func (c custody) Restore(_ context.Context, q types.RestoreRequest) (types.RestoreAnswer, error) {
 	c.w.ask("share %d", q.Index)
-	return client.RestoreAnswer{Collected: 1}, nil
+	return types.RestoreAnswer{Collected: 1}, nil
 }
 
-func (c custody) SetSealed(_ context.Context, sealed bool, q client.SealRequest) error {
+func (c custody) SetSealed(_ context.Context, sealed bool, q types.SealRequest) error {
 	c.w.ask("sealed %t %+v", sealed, q)
 	return nil
 }
 
-func (c custody) Keys(context.Context) (client.KeysAnswer, error) {
+func (c custody) Keys(context.Context) (types.KeysAnswer, error) {
 	c.w.ask("keys")
-	return client.KeysAnswer{}, nil
+	return types.KeysAnswer{}, nil
 }
 
-func (c custody) RotateKeys(_ context.Context, q client.RotateRequest) error {
+func (c custody) RotateKeys(_ context.Context, q types.RotateRequest) error {
 	c.w.ask("rotate %v", q.Purposes)
 	return nil
 }
 
-func (c custody) PruneKeys(context.Context, client.PruneKeysRequest) (client.PruneKeysAnswer, error) {
+func (c custody) PruneKeys(context.Context, types.PruneKeysRequest) (types.PruneKeysAnswer, error) {
 	c.w.ask("prune")
-	return client.PruneKeysAnswer{Pruned: 1}, nil
+	return types.PruneKeysAnswer{Pruned: 1}, nil
 }
 
-func (c custody) Rekey(_ context.Context, q client.RekeyRequest) error {
+func (c custody) Rekey(_ context.Context, q types.RekeyRequest) error {
 	c.w.ask("rekey %d", q.Shares)
 	return nil
 }
 
-func (c custody) CancelRekey(context.Context) (client.CancelAnswer, error) {
+func (c custody) CancelRekey(context.Context) (types.CancelAnswer, error) {
 	c.w.ask("cancel")
-	return client.CancelAnswer{ShareSet: "a set"}, nil
+	return types.CancelAnswer{ShareSet: "a set"}, nil
 }
 
-func (c custody) Keepers(_ context.Context, prove bool) (client.KeepersAnswer, error) {
+func (c custody) Keepers(_ context.Context, prove bool) (types.KeepersAnswer, error) {
 	c.w.ask("keepers %t", prove)
-	return client.KeepersAnswer{}, nil
+	return types.KeepersAnswer{}, nil
 }
 
 type backup struct{ w *world }
 
-func (b backup) Save(context.Context, client.ErrandRequest) (client.SnapshotAnswer, error) {
+func (b backup) Save(context.Context, types.ErrandRequest) (types.SnapshotAnswer, error) {
 	b.w.ask("save")
-	return client.SnapshotAnswer{Done: true}, nil
+	return types.SnapshotAnswer{Done: true}, nil
 }
 
-func (b backup) Drill(context.Context, client.ErrandRequest) (client.DrillAnswer, error) {
+func (b backup) Drill(context.Context, types.ErrandRequest) (types.DrillAnswer, error) {
 	b.w.ask("drill")
-	return client.DrillAnswer{Done: true}, nil
+	return types.DrillAnswer{Done: true}, nil
 }
 
-func (b backup) Care(context.Context) (client.SnapshotsAnswer, error) {
+func (b backup) Care(context.Context) (types.SnapshotsAnswer, error) {
 	b.w.ask("care")
-	return client.SnapshotsAnswer{}, nil
+	return types.SnapshotsAnswer{}, nil
 }
 
 func (b backup) Export(_ context.Context, begin func(int64) (io.Writer, error)) error {
@@ -211,58 +211,58 @@ func (b backup) Export(_ context.Context, begin func(int64) (io.Writer, error)) 
 	return err
 }
 
-func (b backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest,
+func (b backup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 	_ func(context.Context, string, secret.Values, secret.Version) error,
-	progress func(client.RestoreLine)) (client.RestorePlan, error) {
+	progress func(types.RestoreLine)) (types.RestorePlan, error) {
 	return b.Restore(ctx, q, progress)
 }
 
-func (b backup) Restore(_ context.Context, q client.RestoreArchiveRequest, _ func(client.RestoreLine)) (client.RestorePlan, error) {
+func (b backup) Restore(_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreLine)) (types.RestorePlan, error) {
 	b.w.ask("restore %q", q.Confirm)
-	return client.RestorePlan{RestoredAt: 9}, nil
+	return types.RestorePlan{RestoredAt: 9}, nil
 }
 
 type members struct{ w *world }
 
-func (m members) Add(_ context.Context, q client.AddMemberRequest) error {
+func (m members) Add(_ context.Context, q types.AddMemberRequest) error {
 	m.w.ask("add %s at %s", q.ID, q.Address)
 	return nil
 }
 
-func (m members) change(what string, q client.MemberRequest) error {
+func (m members) change(what string, q types.MemberRequest) error {
 	m.w.ask("%s %s", what, q.ID)
 	return nil
 }
 
-func (m members) Promote(_ context.Context, q client.MemberRequest) error {
+func (m members) Promote(_ context.Context, q types.MemberRequest) error {
 	return m.change("promote", q)
 }
-func (m members) Demote(_ context.Context, q client.MemberRequest) error {
+func (m members) Demote(_ context.Context, q types.MemberRequest) error {
 	return m.change("demote", q)
 }
-func (m members) Remove(_ context.Context, q client.MemberRequest) error {
+func (m members) Remove(_ context.Context, q types.MemberRequest) error {
 	return m.change("remove", q)
 }
-func (m members) Transfer(_ context.Context, q client.MemberRequest) error {
+func (m members) Transfer(_ context.Context, q types.MemberRequest) error {
 	return m.change("transfer", q)
 }
-func (m members) Drain(_ context.Context, q client.MemberRequest) error { return m.change("drain", q) }
-func (m members) Undrain(_ context.Context, q client.MemberRequest) error {
+func (m members) Drain(_ context.Context, q types.MemberRequest) error { return m.change("drain", q) }
+func (m members) Undrain(_ context.Context, q types.MemberRequest) error {
 	return m.change("undrain", q)
 }
 
 type auditor struct{ w *world }
 
-func (a auditor) Search(_ context.Context, q client.AuditSearchRequest, _ bool) (client.AuditSearchAnswer, error) {
+func (a auditor) Search(_ context.Context, q types.AuditSearchRequest, _ bool) (types.AuditSearchAnswer, error) {
 	a.w.ask("search %s", q.Path)
-	return client.AuditSearchAnswer{}, nil
+	return types.AuditSearchAnswer{}, nil
 }
 
 var (
 	id     = strings.Repeat("ab", 16)
 	past   = time.Now().Add(-time.Hour).UTC().Truncate(time.Second)
-	rekey  = client.RekeyRequest{ID: id, Shares: 3, Threshold: 2, Keepers: []string{"k1", "k2", "k3"}, Force: true, AllowSingleShare: true}
-	member = client.MemberRequest{ID: "n1"}
+	rekey  = types.RekeyRequest{ID: id, Shares: 3, Threshold: 2, Keepers: []string{"k1", "k2", "k3"}, Force: true, AllowSingleShare: true}
+	member = types.MemberRequest{ID: "n1"}
 )
 
 // cases lists every action: the roles that may ask for it, the call of the service, and the detail
@@ -275,34 +275,34 @@ var cases = []struct {
 	op      string
 	about   string
 }{
-	{client.RouteStatus, nil, []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}, "status", "cluster.status", "?"},
-	{client.RouteKeys, nil, readers, "keys", "key.status", "?"},
-	{client.RouteKeepers, nil, readers, "keepers false", "keeper.list", "?"},
-	{client.RouteKeepersVerify, struct{}{}, readers, "keepers true", "keeper.verify", "?"},
-	{client.RouteAuditSearch, client.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past}, []secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
+	{types.RouteStatus, nil, []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}, "status", "cluster.status", "?"},
+	{types.RouteKeys, nil, readers, "keys", "key.status", "?"},
+	{types.RouteKeepers, nil, readers, "keepers false", "keeper.list", "?"},
+	{types.RouteKeepersVerify, struct{}{}, readers, "keepers true", "keeper.verify", "?"},
+	{types.RouteAuditSearch, types.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past}, []secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
 		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339)},
-	{client.RouteSnapshots, nil, readers, "care", "snapshot.schedule", "?"},
-	{client.RouteInit, client.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
+	{types.RouteSnapshots, nil, readers, "care", "snapshot.schedule", "?"},
+	{types.RouteInit, types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
 		"initialise {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
-	{client.RouteRecover, client.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
+	{types.RouteRecover, types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
 		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one holder allowed"},
-	{client.RouteRecoverWritten, client.RecoveryWrittenRequest{ShareSet: id}, []secret.Role{secret.RoleRecover}, "written " + id, "operator.recover.written", "share set " + id},
-	{client.RouteRestore, client.RestoreRequest{Index: 2, Share: make([]byte, 32)}, []secret.Role{secret.RoleRestore}, "share 2", "operator.restore", ""},
-	{client.RouteSeal, client.SealRequest{Peer: "n1", Force: true}, superuser, "sealed true {Peer:n1 Force:true}", "operator.seal", "peer n1, forced"},
-	{client.RouteUnseal, client.SealRequest{}, superuser, "sealed false {Peer: Force:false}", "operator.unseal", ""},
-	{client.RouteKeyRotate, client.RotateRequest{Purposes: []string{"data", "archive"}}, superuser, "rotate [data archive]", "key.rotate", "data archive"},
-	{client.RouteKeyPrune, client.PruneKeysRequest{Before: past}, superuser, "prune", "key.prune", "archived before " + past.Format(time.RFC3339)},
-	{client.RouteKeyRekey, rekey, superuser, "rekey 3", "key.rekey", "shares 3, threshold 2, force, a single share allowed, Keepers k1 k2 k3"},
-	{client.RouteKeyRekeyCancel, struct{}{}, superuser, "cancel", "key.rekey.cancel", ""},
-	{client.RouteSnapshotSave, client.ErrandRequest{ID: id}, superuser, "save", "snapshot.save", "snapshot " + id},
-	{client.RouteSnapshotDrill, client.ErrandRequest{ID: id}, superuser, "drill", "snapshot.drill", "drill " + id},
-	{client.RouteMemberAdd, client.AddMemberRequest{ID: "n4", Address: "host:1"}, superuser, "add n4 at host:1", "cluster.members.add", "member n4"},
-	{client.RouteMemberPromote, member, superuser, "promote n1", "cluster.members.promote", "member n1"},
-	{client.RouteMemberDemote, member, superuser, "demote n1", "cluster.members.demote", "member n1"},
-	{client.RouteMemberRemove, client.MemberRequest{ID: "n1", Force: true}, superuser, "remove n1", "cluster.members.remove", "member n1, forced"},
-	{client.RouteMemberTransfer, client.MemberRequest{}, superuser, "transfer ", "cluster.members.transfer", ""},
-	{client.RouteMemberDrain, member, superuser, "drain n1", "cluster.members.drain", "member n1"},
-	{client.RouteMemberUndrain, member, superuser, "undrain n1", "cluster.members.undrain", "member n1"},
+	{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: id}, []secret.Role{secret.RoleRecover}, "written " + id, "operator.recover.written", "share set " + id},
+	{types.RouteRestore, types.RestoreRequest{Index: 2, Share: make([]byte, 32)}, []secret.Role{secret.RoleRestore}, "share 2", "operator.restore", ""},
+	{types.RouteSeal, types.SealRequest{Peer: "n1", Force: true}, superuser, "sealed true {Peer:n1 Force:true}", "operator.seal", "peer n1, forced"},
+	{types.RouteUnseal, types.SealRequest{}, superuser, "sealed false {Peer: Force:false}", "operator.unseal", ""},
+	{types.RouteKeyRotate, types.RotateRequest{Purposes: []string{"data", "archive"}}, superuser, "rotate [data archive]", "key.rotate", "data archive"},
+	{types.RouteKeyPrune, types.PruneKeysRequest{Before: past}, superuser, "prune", "key.prune", "archived before " + past.Format(time.RFC3339)},
+	{types.RouteKeyRekey, rekey, superuser, "rekey 3", "key.rekey", "shares 3, threshold 2, force, a single share allowed, Keepers k1 k2 k3"},
+	{types.RouteKeyRekeyCancel, struct{}{}, superuser, "cancel", "key.rekey.cancel", ""},
+	{types.RouteSnapshotSave, types.ErrandRequest{ID: id}, superuser, "save", "snapshot.save", "snapshot " + id},
+	{types.RouteSnapshotDrill, types.ErrandRequest{ID: id}, superuser, "drill", "snapshot.drill", "drill " + id},
+	{types.RouteMemberAdd, types.AddMemberRequest{ID: "n4", Address: "host:1"}, superuser, "add n4 at host:1", "cluster.members.add", "member n4"},
+	{types.RouteMemberPromote, member, superuser, "promote n1", "cluster.members.promote", "member n1"},
+	{types.RouteMemberDemote, member, superuser, "demote n1", "cluster.members.demote", "member n1"},
+	{types.RouteMemberRemove, types.MemberRequest{ID: "n1", Force: true}, superuser, "remove n1", "cluster.members.remove", "member n1, forced"},
+	{types.RouteMemberTransfer, types.MemberRequest{}, superuser, "transfer ", "cluster.members.transfer", ""},
+	{types.RouteMemberDrain, member, superuser, "drain n1", "cluster.members.drain", "member n1"},
+	{types.RouteMemberUndrain, member, superuser, "undrain n1", "cluster.members.undrain", "member n1"},
 }
 
 var (
@@ -399,34 +399,34 @@ func TestInvalidRequests(t *testing.T) {
 		route   string
 		request any
 	}{
-		{client.RouteRecover, client.RecoverRequest{}},
-		{client.RouteRecover, client.RecoverRequest{Recipients: many}},
-		{client.RouteRecoverWritten, client.RecoveryWrittenRequest{ShareSet: long}},
-		{client.RouteRestore, client.RestoreRequest{Share: make([]byte, 31)}},
-		{client.RouteRestore, client.RestoreRequest{Share: make([]byte, 32), Set: []byte(long)}},
-		{client.RouteSeal, client.SealRequest{Peer: long}},
-		{client.RouteKeyRotate, client.RotateRequest{Purposes: []string{long}}},
-		{client.RouteKeyRotate, client.RotateRequest{Purposes: many}},
-		{client.RouteKeyPrune, client.PruneKeysRequest{Before: time.Now().Add(time.Hour)}},
-		{client.RouteKeyRekey, client.RekeyRequest{ID: long}},
-		{client.RouteKeyRekey, client.RekeyRequest{ID: id, Keepers: many}},
-		{client.RouteKeyRekey, client.RekeyRequest{ID: id, Keepers: []string{long}}},
-		{client.RouteSnapshotSave, client.ErrandRequest{ID: strings.Repeat("0", 32)}},
-		{client.RouteSnapshotDrill, client.ErrandRequest{ID: long}},
-		{client.RouteAuditSearch, client.AuditSearchRequest{}},
-		{client.RouteAuditSearch, client.AuditSearchRequest{Identity: long}},
-		{client.RouteMemberAdd, client.AddMemberRequest{ID: "n4"}},
-		{client.RouteMemberAdd, client.AddMemberRequest{Address: "host:1"}},
-		{client.RouteMemberPromote, client.MemberRequest{}},
-		{client.RouteMemberRemove, client.MemberRequest{ID: long}},
-		{client.RouteMemberTransfer, client.MemberRequest{ID: long}},
+		{types.RouteRecover, types.RecoverRequest{}},
+		{types.RouteRecover, types.RecoverRequest{Recipients: many}},
+		{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: long}},
+		{types.RouteRestore, types.RestoreRequest{Share: make([]byte, 31)}},
+		{types.RouteRestore, types.RestoreRequest{Share: make([]byte, 32), Set: []byte(long)}},
+		{types.RouteSeal, types.SealRequest{Peer: long}},
+		{types.RouteKeyRotate, types.RotateRequest{Purposes: []string{long}}},
+		{types.RouteKeyRotate, types.RotateRequest{Purposes: many}},
+		{types.RouteKeyPrune, types.PruneKeysRequest{Before: time.Now().Add(time.Hour)}},
+		{types.RouteKeyRekey, types.RekeyRequest{ID: long}},
+		{types.RouteKeyRekey, types.RekeyRequest{ID: id, Keepers: many}},
+		{types.RouteKeyRekey, types.RekeyRequest{ID: id, Keepers: []string{long}}},
+		{types.RouteSnapshotSave, types.ErrandRequest{ID: strings.Repeat("0", 32)}},
+		{types.RouteSnapshotDrill, types.ErrandRequest{ID: long}},
+		{types.RouteAuditSearch, types.AuditSearchRequest{}},
+		{types.RouteAuditSearch, types.AuditSearchRequest{Identity: long}},
+		{types.RouteMemberAdd, types.AddMemberRequest{ID: "n4"}},
+		{types.RouteMemberAdd, types.AddMemberRequest{Address: "host:1"}},
+		{types.RouteMemberPromote, types.MemberRequest{}},
+		{types.RouteMemberRemove, types.MemberRequest{ID: long}},
+		{types.RouteMemberTransfer, types.MemberRequest{ID: long}},
 	} {
 		w := newWorld()
 		role := secret.RoleSuperuser
-		if strings.HasPrefix(c.route, client.RouteRecover) {
+		if strings.HasPrefix(c.route, types.RouteRecover) {
 			role = secret.RoleRecover
 		}
-		if c.route == client.RouteRestore {
+		if c.route == types.RouteRestore {
 			role = secret.RoleRestore
 		}
 		if _, err := w.do(role, c.route, c.request); secret.CodeOf(err) != secret.CodeInvalid {
@@ -457,16 +457,16 @@ func TestOutsideTheTable(t *testing.T) {
 	}{
 		"shares": {secret.RoleRecover, func(r store.Request) error { _, err := w.RecoveryShares(ctx, r); return err }, []string{"operator.recover intent allow", "operator.recover outcome allow ok"}},
 		"share": {secret.RoleRestore, func(r store.Request) error {
-			_, err := w.Restore(ctx, r, client.RestoreRequest{Share: make([]byte, 32)})
+			_, err := w.Restore(ctx, r, types.RestoreRequest{Share: make([]byte, 32)})
 			return err
 		}, []string{"operator.restore intent allow", "operator.restore outcome allow ok"}},
 		"export": {secret.RoleSuperuser, func(r store.Request) error { return w.Export(ctx, r, begin) }, []string{"snapshot.export intent allow", "snapshot.export outcome allow ok"}},
 		"plan": {secret.RoleSuperuser, func(r store.Request) error {
-			_, err := w.RestoreArchive(ctx, r, client.RestoreArchiveRequest{}, nil)
+			_, err := w.RestoreArchive(ctx, r, types.RestoreArchiveRequest{}, nil)
 			return err
 		}, []string{"snapshot.plan decision allow"}},
 		"restore": {secret.RoleSuperuser, func(r store.Request) error {
-			_, err := w.RestoreArchive(ctx, r, client.RestoreArchiveRequest{Confirm: "1-2-ab"}, nil)
+			_, err := w.RestoreArchive(ctx, r, types.RestoreArchiveRequest{Confirm: "1-2-ab"}, nil)
 			return err
 		}, []string{"snapshot.restore intent allow (plan 1-2-ab)", "snapshot.restore outcome allow ok (plan 1-2-ab, restored at 9)"}},
 	} {
@@ -490,7 +490,7 @@ func TestOutsideTheTable(t *testing.T) {
 		t.Error("an archive was given out without a record:", err)
 	}
 	w.log.fail = nil
-	if _, err := w.RestoreArchive(ctx, as(secret.RoleSuperuser), client.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.was()) > 0 {
+	if _, err := w.RestoreArchive(ctx, as(secret.RoleSuperuser), types.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.was()) > 0 {
 		t.Error(err)
 	}
 }
@@ -498,7 +498,7 @@ func TestOutsideTheTable(t *testing.T) {
 // watchful is a Custody that fails as the real one does when its context has ended.
 type watchful struct{ admin.Custody }
 
-func (watchful) RotateKeys(ctx context.Context, _ client.RotateRequest) error {
+func (watchful) RotateKeys(ctx context.Context, _ types.RotateRequest) error {
 	if ctx.Err() != nil {
 		return secret.Errorf(secret.CodeUnknown, "no result in time")
 	}
@@ -513,7 +513,7 @@ func TestActionsOutlastTheirCallers(t *testing.T) {
 		door := store.New(store.Config{Recorder: &w.log})
 		actions := admin.New(admin.Config{Door: door, Custody: watchful{custody{w}}, Backup: backup{w},
 			Members: members{w}}).Actions()
-		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == client.RouteKeyRotate })
+		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == types.RouteKeyRotate })
 		expired, cancel := context.WithTimeout(ctx, 0)
 		defer cancel()
 		_, err := actions[at].Answer(expired, as(secret.RoleSuperuser), func(any) error { return nil })

@@ -72,7 +72,7 @@ func edit(t *testing.T, path string, change func([]byte) []byte) {
 }
 
 // A log reads every record that it has accepted. It refuses a longer one, and goes on.
-func TestLongestRecord(t *testing.T) {
+func TestRecordOfMaximumSize(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	config := audit.Config{Dir: dir, Peer: "nexus-1", Now: func() time.Time { return time.Unix(1, 0) }}

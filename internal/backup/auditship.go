@@ -11,7 +11,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/snapshot"
@@ -173,7 +173,7 @@ func (s *auditShipper) shipKeyring(ctx context.Context, h snapshot.Header) error
 // note updates the status, and logs the first error after a success.
 func (s *auditShipper) note(err error) {
 	before := s.b.audit.Load()
-	now := &client.AuditArchive{Waiting: s.waiting}
+	now := &types.AuditArchive{Waiting: s.waiting}
 	if before != nil {
 		now.Since = before.Since
 	}

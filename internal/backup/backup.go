@@ -27,7 +27,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
@@ -81,7 +81,7 @@ type Config struct {
 	Link     rpc.Link
 	// Leader returns the leader's id and the state of its archive. They are empty and nil if no
 	// leader is known.
-	Leader func() (id string, archive *client.ArchiveStatus)
+	Leader func() (id string, archive *types.ArchiveStatus)
 	// MayChangeKeys returns an error if a serving peer could not open a new keyring.
 	MayChangeKeys func() error
 	Now           func() time.Time
@@ -105,9 +105,9 @@ type Backup struct {
 	shipped atomic.Uint64                    // index up to which another leader has shipped
 	// Snapshots on request, on the peer that ships the log.
 	saves    errand[snapshot.Item]
-	drills   errand[*fsmpb.Drill]          // drills, on any peer
-	pruned   atomic.Pointer[client.Pruned] // last result of retention, on the leader
-	audit    atomic.Pointer[client.AuditArchive]
+	drills   errand[*fsmpb.Drill]         // drills, on any peer
+	pruned   atomic.Pointer[types.Pruned] // last result of retention, on the leader
+	audit    atomic.Pointer[types.AuditArchive]
 	restores sync.Mutex // held while this peer plans or carries out a restore into the cluster
 	others   others     // other clusters in the archive
 	several  several    // the stores of the archive, if it has more than one

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/wait"
@@ -173,7 +173,7 @@ func (b *Backup) prune(ctx context.Context) {
 		b.pruned.Store(nil)
 		return
 	}
-	result := client.Pruned{Time: b.now()}
+	result := types.Pruned{Time: b.now()}
 	err := b.pruneTo(ctx, view, &result)
 	if result.Forbidden = errors.Is(err, snapshot.ErrForbidden); err != nil && ctx.Err() == nil {
 		result.Error = err.Error()
@@ -203,7 +203,7 @@ func (b *Backup) retained(ctx context.Context, archive *snapshot.Archive, view *
 	return archive.Retain(ctx, list, keep, verified)
 }
 
-func (b *Backup) pruneTo(ctx context.Context, view *fsm.View, result *client.Pruned) error {
+func (b *Backup) pruneTo(ctx context.Context, view *fsm.View, result *types.Pruned) error {
 	archive, err := b.open()
 	if err != nil {
 		return err
@@ -227,7 +227,7 @@ func (b *Backup) pruneTo(ctx context.Context, view *fsm.View, result *client.Pru
 
 // Care returns the settings of the archive, the last results and the next steps. It uses the status
 // of the leader, which ships the log.
-func (b *Backup) Care(ctx context.Context) (answer client.SnapshotsAnswer, err error) {
+func (b *Backup) Care(ctx context.Context) (answer types.SnapshotsAnswer, err error) {
 	view, err := b.replica.Fresh(ctx)
 	if err != nil {
 		return answer, err
@@ -237,8 +237,8 @@ func (b *Backup) Care(ctx context.Context) (answer client.SnapshotsAnswer, err e
 	if snapshots > 0 {
 		every = snapshots
 	}
-	answer = client.SnapshotsAnswer{Archive: b.Name(), SnapshotSeconds: every.Seconds(), SnapshotSetting: snapshots.Seconds(), DrillSeconds: drills.Seconds(), Drills: []client.DrillAnswer{},
-		Retention: client.Retention{Hourly: uint32(keep.Hourly), Daily: uint32(keep.Daily), Weekly: uint32(keep.Weekly), Monthly: uint32(keep.Monthly), Minimum: uint32(keep.Minimum)}}
+	answer = types.SnapshotsAnswer{Archive: b.Name(), SnapshotSeconds: every.Seconds(), SnapshotSetting: snapshots.Seconds(), DrillSeconds: drills.Seconds(), Drills: []types.DrillAnswer{},
+		Retention: types.Retention{Hourly: uint32(keep.Hourly), Daily: uint32(keep.Daily), Weekly: uint32(keep.Weekly), Monthly: uint32(keep.Monthly), Minimum: uint32(keep.Minimum)}}
 	for _, d := range slices.Backward(view.Drills()) {
 		answer.Drills = append(answer.Drills, drillOf(d))
 	}

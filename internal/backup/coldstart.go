@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
@@ -246,13 +246,13 @@ func (c *ColdStart) unseal(ctx context.Context, r *Reading) (opened, error) {
 }
 
 // Give accepts a recovery share while this peer waits for the keys for the archive.
-func (c *ColdStart) Give(share client.RestoreRequest) (client.RestoreAnswer, error) {
+func (c *ColdStart) Give(share types.RestoreRequest) (types.RestoreAnswer, error) {
 	c.mu.Lock()
 	waits := c.waits
 	c.mu.Unlock()
 	if len(waits) == 0 {
 		first := slices.MinFunc(c.Peers, func(a, b cluster.Peer) int { return strings.Compare(a.ID, b.ID) })
-		return client.RestoreAnswer{}, secret.Errorf(secret.CodeUnavailable, "this peer does not wait for shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
+		return types.RestoreAnswer{}, secret.Errorf(secret.CodeUnavailable, "this peer does not wait for shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
 	}
 	// A writer to the archive can add keyrings of other share sets. The share tells which one is
 	// meant.

@@ -9,7 +9,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/replica"
@@ -22,15 +22,15 @@ import (
 // discards it. The log records the result.
 
 // Drill runs a drill on this peer, once for each id. It waits for the result until ctx ends.
-func (b *Backup) Drill(ctx context.Context, q client.ErrandRequest) (client.DrillAnswer, error) {
-	id, err := client.ParseID(q.ID)
+func (b *Backup) Drill(ctx context.Context, q types.ErrandRequest) (types.DrillAnswer, error) {
+	id, err := types.ParseID(q.ID)
 	switch {
 	case err != nil:
-		return client.DrillAnswer{}, err
+		return types.DrillAnswer{}, err
 	case b.cfg.Archive == "":
-		return client.DrillAnswer{}, errNoArchive
+		return types.DrillAnswer{}, errNoArchive
 	case b.isRehearsal():
-		return client.DrillAnswer{}, errRehearsal
+		return types.DrillAnswer{}, errRehearsal
 	}
 	if d := b.drillOnRecord(id); d != nil {
 		return drillOf(d), nil
@@ -38,9 +38,9 @@ func (b *Backup) Drill(ctx context.Context, q client.ErrandRequest) (client.Dril
 	d, done, err := b.drills.do(ctx, id, b.work.Go, func() (*fsmpb.Drill, error) { return b.drill(b.life, id) })
 	switch {
 	case err != nil:
-		return client.DrillAnswer{}, err
+		return types.DrillAnswer{}, err
 	case !done:
-		return client.DrillAnswer{ID: q.ID}, nil
+		return types.DrillAnswer{ID: q.ID}, nil
 	}
 	return drillOf(d), nil
 }
@@ -172,8 +172,8 @@ func shortReason(err error) string {
 	return text + "…"
 }
 
-func drillOf(d *fsmpb.Drill) client.DrillAnswer {
-	return client.DrillAnswer{Done: true, ID: hex.EncodeToString(d.Id), OK: d.Reason == "", Reason: d.Reason, Peer: d.Peer, Object: d.Object, Incarnation: d.Incarnation, Snapshot: d.Snapshot,
+func drillOf(d *fsmpb.Drill) types.DrillAnswer {
+	return types.DrillAnswer{Done: true, ID: hex.EncodeToString(d.Id), OK: d.Reason == "", Reason: d.Reason, Peer: d.Peer, Object: d.Object, Incarnation: d.Incarnation, Snapshot: d.Snapshot,
 		Index: d.Last, DataHash: hex.EncodeToString(d.DataHash), Secrets: d.Secrets, Versions: d.Versions, Policies: d.Policies, Entries: d.Entries,
 		Seconds: float64(d.Milliseconds) / 1000, Time: time.Unix(0, d.Time).UTC()}
 }
@@ -182,12 +182,12 @@ func drillOf(d *fsmpb.Drill) client.DrillAnswer {
 const alarmDrill = "archive-drill-failed"
 
 // ShowDrills adds the last drill and the last successful one to a status.
-func ShowDrills(view *fsm.View, out *client.Status) {
+func ShowDrills(view *fsm.View, out *types.Status) {
 	if d := LastDrill(view); d != nil {
 		answer := drillOf(d)
 		out.Drill = &answer
 		if !answer.OK {
-			out.Alarms = append(out.Alarms, client.Alarm{Kind: alarmDrill, Since: answer.Time, Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
+			out.Alarms = append(out.Alarms, types.Alarm{Kind: alarmDrill, Since: answer.Time, Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
 				"; find out why, have a new snapshot made ('spikectl snapshot save'), and drill again ('spikectl snapshot drill')"})
 		}
 	}

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
@@ -122,9 +122,9 @@ func (b *Backup) checkFork(ctx context.Context, archive *snapshot.Archive) error
 	return archive.CheckFork(ctx, ours, findings.Forged)
 }
 
-func (b *Backup) supersededAlarm(a *client.ArchiveStatus) client.Alarm {
+func (b *Backup) supersededAlarm(a *types.ArchiveStatus) types.Alarm {
 	id, own, _ := b.cfg.Log.Identity()
-	alarm := client.Alarm{Kind: AlarmSuperseded, Detail: fmt.Sprintf("another cluster was restored from the archive "+
+	alarm := types.Alarm{Kind: AlarmSuperseded, Detail: fmt.Sprintf("another cluster was restored from the archive "+
 		"and has written to it as incarnation %d; this one is incarnation %d. A restore needs --incarnation now, "+
 		"and nothing is pruned. Find out which cluster the applications use, and stop the other. If this one stays, "+
 		"move v1/%x/%020d/ out of the archive, or give the peers a new --archive (docs/recovery.md)",

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -95,13 +95,13 @@ func (b *Backup) MayInitialise(context.Context) error {
 
 // OthersAlarm returns the alarm about archived clusters, if it is on. The caller asks only while
 // the cluster has no root key.
-func (b *Backup) OthersAlarm() []client.Alarm {
+func (b *Backup) OthersAlarm() []types.Alarm {
 	list, err := b.othersArchived(b.now().Add(-archivedFresh))
 	switch {
 	case err != nil:
-		return []client.Alarm{{Kind: alarmArchived, Detail: "the archive cannot be read, so it is not known whether it holds a cluster that is to be restored; find out before 'spikectl bootstrap': " + err.Error()}}
+		return []types.Alarm{{Kind: alarmArchived, Detail: "the archive cannot be read, so it is not known whether it holds a cluster that is to be restored; find out before 'spikectl bootstrap': " + err.Error()}}
 	case len(list) > 0:
-		return []client.Alarm{{Kind: alarmArchived, Detail: b.restoreInstead(slices.Clone(list))}}
+		return []types.Alarm{{Kind: alarmArchived, Detail: b.restoreInstead(slices.Clone(list))}}
 	}
 	return nil
 }

@@ -11,7 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
@@ -32,7 +32,7 @@ type Reading struct {
 	Time time.Time
 	// Shares open the newest keyring that is the cluster's. They must reach the threshold of its share
 	// set.
-	Shares   []client.RestoreRequest
+	Shares   []types.RestoreRequest
 	Progress func(snapshot.Item)
 	Logger   *slog.Logger
 }

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
@@ -35,12 +35,12 @@ import (
 // liveRestore is one restore, or one plan for a restore.
 type liveRestore struct {
 	b        *Backup
-	progress func(client.RestoreLine)
+	progress func(types.RestoreLine)
 	archive  *snapshot.Archive
 	opened   *archivedState
 	live     *fsm.View  // current state, which the restore would replace
 	state    seal.State // state of the seal as last read, with the generation of live
-	plan     client.RestorePlan
+	plan     types.RestorePlan
 	request  []byte   // hash of the plan's code; nil while planning
 	id       [16]byte // id of this attempt
 
@@ -52,7 +52,7 @@ type liveRestore struct {
 }
 
 // Restore plans a restore of the whole state. With the code of a plan, it carries that plan out.
-func (b *Backup) Restore(ctx context.Context, q client.RestoreArchiveRequest, progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
+func (b *Backup) Restore(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (plan types.RestorePlan, err error) {
 	r, done, err := b.newRestore(ctx, progress)
 	if err != nil {
 		return plan, err
@@ -67,14 +67,14 @@ func (b *Backup) Restore(ctx context.Context, q client.RestoreArchiveRequest, pr
 }
 
 // confirmed carries out the plan with the code in q.
-func (r *liveRestore) confirmed(ctx context.Context, q client.RestoreArchiveRequest) error {
+func (r *liveRestore) confirmed(ctx context.Context, q types.RestoreArchiveRequest) error {
 	incarnation, index, err := parseRestoreCode(q.Confirm)
 	if err != nil {
 		return err
 	}
 	r.request = restoreRequest(q.Confirm)
 	if at := r.doneAt(r.live); at != 0 {
-		r.plan = client.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
+		r.plan = types.RestorePlan{Code: q.Confirm, Incarnation: incarnation, Index: index, RestoredAt: at}
 		return nil
 	}
 	if q, err = targetOf(q); err != nil {
@@ -102,7 +102,7 @@ var errPlanOutdated = restoreConflict("plan_outdated", "the code is not that of 
 	"had another --path or --prefix; nothing was changed: ask for a new plan")
 
 // targetOf returns q with the state that its code names, unless q names a state itself.
-func targetOf(q client.RestoreArchiveRequest) (client.RestoreArchiveRequest, error) {
+func targetOf(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest, error) {
 	incarnation, index, err := parseRestoreCode(q.Confirm)
 	if q.Index == 0 && q.Time.IsZero() {
 		q.Index = index
@@ -112,7 +112,7 @@ func targetOf(q client.RestoreArchiveRequest) (client.RestoreArchiveRequest, err
 }
 
 // newRestore checks whether the cluster allows a restore now.
-func (b *Backup) newRestore(ctx context.Context, progress func(client.RestoreLine)) (r *liveRestore, done func(), err error) {
+func (b *Backup) newRestore(ctx context.Context, progress func(types.RestoreLine)) (r *liveRestore, done func(), err error) {
 	if b.cfg.Archive == "" {
 		return nil, nil, restoreConflict("no_archive", "this peer is configured without an archive: give all peers --archive")
 	}
@@ -149,7 +149,7 @@ func (b *Backup) newRestore(ctx context.Context, progress func(client.RestoreLin
 }
 
 // read reads the target from the archive, verifies it, and describes it in the plan.
-func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequest) error {
+func (r *liveRestore) read(ctx context.Context, target types.RestoreArchiveRequest) error {
 	id := r.state.Cluster.ID
 	list, err := r.b.objects(ctx, r.archive)
 	if err != nil {
@@ -182,10 +182,10 @@ func (r *liveRestore) read(ctx context.Context, target client.RestoreArchiveRequ
 	}
 	total := uint64(len(way.Segments) + 1)
 	read := uint64(0)
-	r.progress(client.RestoreLine{Step: "reading", Total: total})
+	r.progress(types.RestoreLine{Step: "reading", Total: total})
 	err = r.opened.replay(ctx, Reading{Archive: r.archive, Cluster: id, Progress: func(snapshot.Item) {
 		read++
-		r.progress(client.RestoreLine{Step: "reading", Done: read, Total: total})
+		r.progress(types.RestoreLine{Step: "reading", Done: read, Total: total})
 	}}, way)
 	if err != nil {
 		return archiveError(err)
@@ -228,19 +228,19 @@ func (r *liveRestore) reinstate(ctx context.Context) (*seal.Seal, seal.State, er
 // describe begins the plan with the archived state and the current one.
 func (r *liveRestore) describe(stored time.Time) {
 	report := r.opened.report
-	r.plan = client.RestorePlan{Incarnation: report.Incarnation, Index: report.Index, Stored: &stored, Snapshot: report.Name, SnapshotIndex: report.Snapshot.Last, Entries: report.Entries,
+	r.plan = types.RestorePlan{Incarnation: report.Incarnation, Index: report.Index, Stored: &stored, Snapshot: report.Name, SnapshotIndex: report.Snapshot.Last, Entries: report.Entries,
 		Secrets: report.Secrets, Versions: report.Versions, Policies: report.Policies, DataHash: hex.EncodeToString(report.Data[:]),
 		LiveIndex: r.live.Index(), LiveSecrets: r.live.SecretCount(), LivePolicies: r.live.PolicyCount()}
 }
 
 // planAll reads the target, and plans to put it in the place of the whole current state.
-func (r *liveRestore) planAll(ctx context.Context, target client.RestoreArchiveRequest) error {
+func (r *liveRestore) planAll(ctx context.Context, target types.RestoreArchiveRequest) error {
 	if err := r.read(ctx, target); err != nil {
 		return err
 	}
 	view := r.opened.machine.View()
 	d := r.live.DifferenceTo(view)
-	r.plan.SecretChanges, r.plan.PolicyChanges = client.RecordChanges(d.Secrets), client.RecordChanges(d.Policies)
+	r.plan.SecretChanges, r.plan.PolicyChanges = types.RecordChanges(d.Secrets), types.RecordChanges(d.Policies)
 	secrets, policies := r.live.TokensChangedBy(view)
 	r.plan.SecretNames, r.plan.PolicyNames = r.namesOf(secrets, r.secretName), r.namesOf(policies, r.policyName)
 	if d.Newest != 0 {
@@ -259,7 +259,7 @@ func (r *liveRestore) planAll(ctx context.Context, target client.RestoreArchiveR
 // changes with each restore and each seal. So a code is valid only until then. selection is empty
 // for a restore of everything. Otherwise it describes the selected secrets and their current versions,
 // so that the code confirms no other writes than the planned ones.
-func restoreCode(p client.RestorePlan, st seal.State, selection string) string {
+func restoreCode(p types.RestorePlan, st seal.State, selection string) string {
 	h := sha256.New()
 	fmt.Fprintf(h, "spike-ha restore 1\n%x %d %d\n%d %d %s\n%s %d %d %d\n", st.Cluster.ID, st.Cluster.Incarnation, st.Generation,
 		p.Incarnation, p.Index, p.Snapshot, p.DataHash, p.Secrets, p.Versions, p.Policies)

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/replica"
@@ -28,8 +28,8 @@ type PutFunc = func(ctx context.Context, path string, values secret.Values, expe
 // writes them with put, in the order of their paths. The code is refused once a selected secret has
 // changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
 // that have their archived value already.
-func (b *Backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequest, put PutFunc,
-	progress func(client.RestoreLine)) (plan client.RestorePlan, err error) {
+func (b *Backup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
+	progress func(types.RestoreLine)) (plan types.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
 		return plan, secret.Invalid("only", "give either a path or a prefix")
 	}
@@ -54,7 +54,7 @@ func (b *Backup) RestoreSecrets(ctx context.Context, q client.RestoreArchiveRequ
 		return plan, errSelectionOutdated
 	}
 	for i, w := range writes {
-		progress(client.RestoreLine{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
+		progress(types.RestoreLine{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
 		if err := r.write(ctx, w, put); err != nil {
 			return plan, stoppedAt(i, len(writes), err)
 		}
@@ -76,7 +76,7 @@ type secretWrite struct {
 
 // selectSecrets returns the selected secrets whose archived value differs from the current one, and
 // describes them in the plan.
-func (r *liveRestore) selectSecrets(only client.Selection) (writes []secretWrite, err error) {
+func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite, err error) {
 	p := &r.plan
 	var compared []string // current state of each selected secret
 	for archived := range r.opened.machine.View().Secrets() {
@@ -115,7 +115,7 @@ func (r *liveRestore) selectSecrets(only client.Selection) (writes []secretWrite
 	slices.Sort(compared)
 	p.Only, p.Code = &only, restoreCode(*p, r.state, fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
 	names := &p.SecretNames
-	p.SecretChanges = client.RecordChanges{Appear: uint64(len(names.Appear)), Change: uint64(len(names.Change))}
+	p.SecretChanges = types.RecordChanges{Appear: uint64(len(names.Appear)), Change: uint64(len(names.Change))}
 	names.Appear, names.Change = firstNames(names.Appear), firstNames(names.Change)
 	slices.SortFunc(writes, func(x, y secretWrite) int { return strings.Compare(x.path, y.path) })
 	return writes, nil
@@ -187,7 +187,7 @@ func stoppedAt(written, total int, err error) error {
 
 // namesOf returns the sorted names of records. A record that does not decrypt has the name "?", so that
 // damage does not prevent the restore that repairs it.
-func (r *liveRestore) namesOf(t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error)) client.RecordNames {
+func (r *liveRestore) namesOf(t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error)) types.RecordNames {
 	list := func(in *fsm.View, tokens []fsm.Token) (names []string) {
 		for _, token := range tokens {
 			text, err := name(in, token)
@@ -199,7 +199,7 @@ func (r *liveRestore) namesOf(t fsm.ChangedTokens, name func(*fsm.View, fsm.Toke
 		return firstNames(names)
 	}
 	archived := r.opened.machine.View()
-	return client.RecordNames{Appear: list(archived, t.Appear), Vanish: list(r.live, t.Vanish),
+	return types.RecordNames{Appear: list(archived, t.Appear), Vanish: list(r.live, t.Vanish),
 		Change: list(archived, t.Change)}
 }
 
@@ -224,5 +224,5 @@ func (r *liveRestore) policyName(in *fsm.View, token fsm.Token) (string, error) 
 // firstNames sorts names, and returns as many as a plan may have.
 func firstNames(names []string) []string {
 	slices.Sort(names)
-	return names[:min(len(names), client.MaxPlanNames)]
+	return names[:min(len(names), types.MaxPlanNames)]
 }

@@ -6,7 +6,7 @@ import (
 	"io"
 	"os"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/snapshot"
@@ -17,14 +17,14 @@ import (
 const callSave = "backup.save"
 
 // Save asks the leader, which ships the log, to make a snapshot.
-func (b *Backup) Save(ctx context.Context, q client.ErrandRequest) (client.SnapshotAnswer, error) {
+func (b *Backup) Save(ctx context.Context, q types.ErrandRequest) (types.SnapshotAnswer, error) {
 	if b.cfg.Archive == "" {
-		return client.SnapshotAnswer{}, errNoArchive
+		return types.SnapshotAnswer{}, errNoArchive
 	}
 	if b.isRehearsal() {
-		return client.SnapshotAnswer{}, errRehearsal
+		return types.SnapshotAnswer{}, errRehearsal
 	}
-	answer, err := rpc.Ask[client.ErrandRequest, client.SnapshotAnswer](ctx, b.cfg.Link, rpc.Leader, callSave, q)
+	answer, err := rpc.Ask[types.ErrandRequest, types.SnapshotAnswer](ctx, b.cfg.Link, rpc.Leader, callSave, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
 	if errors.Is(err, rpc.ErrNoAnswer) {
 		err = &secret.Error{Code: secret.CodeUnavailable, Message: "the leader, which ships into the archive, does not answer; ask again", Cause: err}
@@ -33,8 +33,8 @@ func (b *Backup) Save(ctx context.Context, q client.ErrandRequest) (client.Snaps
 }
 
 // saveHere makes a snapshot on the peer that ships the log.
-func (b *Backup) saveHere(ctx context.Context, q client.ErrandRequest) (answer client.SnapshotAnswer, err error) {
-	id, err := client.ParseID(q.ID)
+func (b *Backup) saveHere(ctx context.Context, q types.ErrandRequest) (answer types.SnapshotAnswer, err error) {
+	id, err := types.ParseID(q.ID)
 	if err != nil {
 		return answer, err
 	}
@@ -46,7 +46,7 @@ func (b *Backup) saveHere(ctx context.Context, q client.ErrandRequest) (answer c
 	if err != nil {
 		return answer, saveError(err)
 	}
-	return client.SnapshotAnswer{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
+	return types.SnapshotAnswer{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
 }
 
 // saveError returns the error that callers get if a snapshot could not be stored.

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/snapshot"
 	"github.com/spike-ha/spike-ha/snapshot/quorum"
 )
@@ -30,8 +30,8 @@ const (
 type several struct {
 	mu       sync.Mutex // guards the rest
 	bucket   *quorum.Bucket
-	compared time.Time             // start of the last comparison, by the system's clock
-	found    []client.ArchiveStore // its result: all stores
+	compared time.Time            // start of the last comparison, by the system's clock
+	found    []types.ArchiveStore // its result: all stores
 }
 
 // openSeveral returns the stores of the archive as one bucket.
@@ -47,7 +47,7 @@ func (b *Backup) openSeveral() (*quorum.Bucket, error) {
 		return nil, err
 	}
 	for _, one := range list {
-		s.found = append(s.found, client.ArchiveStore{Name: one.Name})
+		s.found = append(s.found, types.ArchiveStore{Name: one.Name})
 	}
 	s.bucket = quorum.New(list, cmp.Or(b.cfg.Quorum, quorum.Majority(len(list))))
 	return s.bucket, nil
@@ -55,7 +55,7 @@ func (b *Backup) openSeveral() (*quorum.Bucket, error) {
 
 // status returns what is known of each store. A store lags if it lacked something at the last
 // comparison, or has failed since then.
-func (s *several) status() []client.ArchiveStore {
+func (s *several) status() []types.ArchiveStore {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.bucket == nil {
@@ -63,7 +63,7 @@ func (s *several) status() []client.ArchiveStore {
 	}
 	list := slices.Clone(s.found)
 	for _, f := range s.bucket.Faults() {
-		at := slices.IndexFunc(list, func(l client.ArchiveStore) bool { return l.Name == f.Store })
+		at := slices.IndexFunc(list, func(l types.ArchiveStore) bool { return l.Name == f.Store })
 		if f.Last.Before(s.compared) {
 			continue
 		}
@@ -75,8 +75,8 @@ func (s *several) status() []client.ArchiveStore {
 }
 
 // lagging returns the stores that lag.
-func lagging(list []client.ArchiveStore) []client.ArchiveStore {
-	return slices.DeleteFunc(slices.Clone(list), func(s client.ArchiveStore) bool { return s.Since.IsZero() })
+func lagging(list []types.ArchiveStore) []types.ArchiveStore {
+	return slices.DeleteFunc(slices.Clone(list), func(s types.ArchiveStore) bool { return s.Since.IsZero() })
 }
 
 // compareDue reports whether the stores should be compared now.
@@ -114,7 +114,7 @@ func (s *several) remember(lags []snapshot.Lag, began, now time.Time) {
 	defer s.mu.Unlock()
 	s.compared = began
 	for i, old := range before {
-		s.found[i] = client.ArchiveStore{Name: old.Name}
+		s.found[i] = types.ArchiveStore{Name: old.Name}
 		at := slices.IndexFunc(lags, func(l snapshot.Lag) bool { return l.Store == old.Name })
 		if at < 0 {
 			continue
@@ -132,8 +132,8 @@ func (s *several) remember(lags []snapshot.Lag, began, now time.Time) {
 // AlarmStore is on while one of several stores lags.
 const AlarmStore = "archive-store"
 
-func storeAlarm(list []client.ArchiveStore) client.Alarm {
-	a := client.Alarm{Kind: AlarmStore, Since: list[0].Since}
+func storeAlarm(list []types.ArchiveStore) types.Alarm {
+	a := types.Alarm{Kind: AlarmStore, Since: list[0].Since}
 	var texts []string
 	for _, s := range list {
 		text := s.Name

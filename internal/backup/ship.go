@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/snapshot"
@@ -49,22 +49,22 @@ func (b *Backup) runShip() {
 }
 
 // Status returns the state of shipping, or nil without an archive.
-func (b *Backup) Status() *client.ArchiveStatus {
+func (b *Backup) Status() *types.ArchiveStatus {
 	s := b.shipper.Load()
 	switch {
 	case b.cfg.Archive == "":
 		return nil
 	case b.isRehearsal():
-		return &client.ArchiveStatus{Location: b.Name(), Rehearsal: true}
+		return &types.ArchiveStatus{Location: b.Name(), Rehearsal: true}
 	case s == nil:
-		return &client.ArchiveStatus{Location: b.Name(), Audit: b.audit.Load()}
+		return &types.ArchiveStatus{Location: b.Name(), Audit: b.audit.Load()}
 	}
 	st := s.Status()
 	var higher uint64
 	if found := b.superseded.Load(); found != nil {
 		higher = found.by
 	}
-	return &client.ArchiveStatus{SnapshotSeconds: s.Interval().Seconds(), Pruned: b.pruned.Load(), Active: true, Location: b.Name(), Shipped: st.Shipped, BehindSeconds: st.Behind.Seconds(),
+	return &types.ArchiveStatus{SnapshotSeconds: s.Interval().Seconds(), Pruned: b.pruned.Load(), Active: true, Location: b.Name(), Shipped: st.Shipped, BehindSeconds: st.Behind.Seconds(),
 		Snapshot: st.Snapshot.Last, SnapshotTime: st.Snapshot.Modified, Error: st.Error, Since: st.Since, Audit: b.audit.Load(),
 		Ignored: st.Findings.String(), Cut: st.Cut, Found: st.Found, Stores: b.several.status(), SupersededBy: higher}
 }
@@ -78,17 +78,17 @@ const (
 )
 
 // Alarms returns what this peer, while it ships, has found wrong in the archive.
-func (b *Backup) Alarms() (alarms []client.Alarm) {
+func (b *Backup) Alarms() (alarms []types.Alarm) {
 	a := b.Status()
 	if a == nil {
 		return nil
 	}
 	if a.Ignored != "" {
-		alarms = append(alarms, client.Alarm{Kind: AlarmForeign, Since: a.Found, Detail: "the archive has objects that this cluster did not store: " + a.Ignored +
+		alarms = append(alarms, types.Alarm{Kind: AlarmForeign, Since: a.Found, Detail: "the archive has objects that this cluster did not store: " + a.Ignored +
 			". They are ignored. Find out what else can write there, and change its credentials"})
 	}
 	if a.Cut > 0 {
-		alarms = append(alarms, client.Alarm{Kind: AlarmCut, Since: a.Found, Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. What this peer still has is stored again. "+
+		alarms = append(alarms, types.Alarm{Kind: AlarmCut, Since: a.Found, Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. What this peer still has is stored again. "+
 			"Find out what can delete there, and protect the bucket with object lock", a.Cut)})
 	}
 	if a.SupersededBy != 0 {

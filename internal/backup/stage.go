@@ -8,7 +8,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
@@ -116,7 +116,7 @@ func (r *liveRestore) committed(ctx context.Context) (bool, error) {
 // stage sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
 // state machine refuses such a chunk only after all peers have stored it.
 func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
-	step := client.RestoreLine{Step: "staging", Total: begin.Secrets + begin.Policies}
+	step := types.RestoreLine{Step: "staging", Total: begin.Secrets + begin.Policies}
 	r.progress(step)
 	for c := range view.RestoreChunks(r.id, stageBytes) {
 		if err := cmp.Or(r.pace(ctx), context.Cause(ctx)); err != nil {

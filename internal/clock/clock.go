@@ -17,7 +17,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
 	"github.com/spike-ha/spike-ha/internal/wait"
@@ -297,12 +297,12 @@ func agree(readings []reading, quorum int) (agreed reading, ok bool) {
 }
 
 // Alarms returns the alarm while it is on.
-func (c *Clock) Alarms() []client.Alarm {
+func (c *Clock) Alarms() []types.Alarm {
 	r := c.last.Load()
 	if r.since.IsZero() {
 		return nil
 	}
-	return []client.Alarm{{Kind: Alarm, Since: r.since, Detail: r.describe()}}
+	return []types.Alarm{{Kind: Alarm, Since: r.since, Detail: r.describe()}}
 }
 
 // describe returns the reason for the alarm.

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
 	"github.com/spike-ha/spike-ha/secret"
@@ -52,13 +52,13 @@ func TestKeysComeAndKeepersAreFilled(t *testing.T) {
 func TestSealOfTheCluster(t *testing.T) {
 	t.Parallel()
 	p := opened(t)
-	if err := p.SetSealed(ctx, true, client.SealRequest{}); err != nil {
+	if err := p.SetSealed(ctx, true, types.SealRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	if !p.seal.Sealed() || !p.door.Sealed() {
 		t.Fatal("it was acknowledged, and keys are here")
 	}
-	if err := p.SetSealed(ctx, false, client.SealRequest{}); err != nil {
+	if err := p.SetSealed(ctx, false, types.SealRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	p.eventually("it serves", func() bool { return !p.door.Sealed() })
@@ -68,7 +68,7 @@ func TestSealOfTheCluster(t *testing.T) {
 func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
 	t.Parallel()
 	p := opened(t)
-	if err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1"}); err != nil || !p.seal.Sealed() {
+	if err := p.SetSealed(ctx, true, types.SealRequest{Peer: "nexus-1"}); err != nil || !p.seal.Sealed() {
 		t.Fatal(err)
 	}
 	p.stop()
@@ -77,7 +77,7 @@ func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
 	if !again.door.Sealed() || again.PeerSealed() == nil {
 		t.Fatal("a restart opened it")
 	}
-	if err := again.SetSealed(ctx, false, client.SealRequest{Peer: "nexus-1"}); err != nil {
+	if err := again.SetSealed(ctx, false, types.SealRequest{Peer: "nexus-1"}); err != nil {
 		t.Fatal(err)
 	}
 	again.eventually("it serves", func() bool { return !again.door.Sealed() })
@@ -91,7 +91,7 @@ func TestSealOfOnePeerIsDurable(t *testing.T) {
 		durabletest.Check(t, func(dir string) func() error {
 			p.stop()
 			p = p.world.start(t, dir)
-			request := client.SealRequest{Peer: "nexus-1", Force: true}
+			request := types.SealRequest{Peer: "nexus-1", Force: true}
 			if err := p.SetSealed(ctx, !on, request); err != nil {
 				t.Fatal(err)
 			}
@@ -110,7 +110,7 @@ func TestNoKeysAfterASeal(t *testing.T) {
 	p.world.log.beforeRead.Store(new(func() { close(asks); <-sealed }))
 	p = p.world.start(t, p.dir)
 	<-asks
-	err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1", Force: true})
+	err := p.SetSealed(ctx, true, types.SealRequest{Peer: "nexus-1", Force: true})
 	p.noKeys.Store(true)
 	close(sealed)
 	if err != nil {
@@ -128,7 +128,7 @@ func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
 	other.eventually("it serves", func() bool { return !other.door.Sealed() })
 	other.halt()
 	p.setMembers(keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous", Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}})
-	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID()}); err != nil {
+	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID()}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := other.RecoveryShares(ctx); secret.CodeOf(err) != secret.CodeUnavailable {
@@ -159,7 +159,7 @@ func TestKeyStatusTakesTurns(t *testing.T) {
 // shares, if another peer has keys, or if recovery shares were written.
 func TestLastKeysStay(t *testing.T) {
 	t.Parallel()
-	ofPeer := client.SealRequest{Peer: "nexus-1"}
+	ofPeer := types.SealRequest{Peer: "nexus-1"}
 	for name, c := range map[string]struct {
 		prepare func(*peer, string)
 		allowed bool
@@ -170,7 +170,7 @@ func TestLastKeysStay(t *testing.T) {
 			p.setMembers(keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: "other"})
 		}, false},
 		"people have shares": {func(p *peer, set string) {
-			if err := p.RecoveryWritten(ctx, client.RecoveryWrittenRequest{ShareSet: set}); err != nil {
+			if err := p.RecoveryWritten(ctx, types.RecoveryWrittenRequest{ShareSet: set}); err != nil {
 				p.t.Fatal(err)
 			}
 		}, true},
@@ -216,7 +216,7 @@ func TestLearnersNeedKeysForAVote(t *testing.T) {
 	} {
 		c.learner.ID, c.other.ID = "nexus-2", "nexus-3"
 		p.setMembers(c.learner, c.other)
-		if err := p.MayVote("nexus-2"); c.allowed && err != nil || !c.allowed && reason(err) != client.ReasonNotCaughtUp {
+		if err := p.MayVote("nexus-2"); c.allowed && err != nil || !c.allowed && reason(err) != types.ReasonNotCaughtUp {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -234,12 +234,12 @@ func TestRecoveryShares(t *testing.T) {
 	p.stop()
 	p.world.lose()
 	again := p.world.start(t, p.dir)
-	wrong := client.RestoreRequest{Index: 1, Share: make([]byte, 32)}
+	wrong := types.RestoreRequest{Index: 1, Share: make([]byte, 32)}
 	if _, err := again.Restore(ctx, wrong); reason(err) != "share_wrong" {
 		t.Fatal(err)
 	}
 	for i, s := range shares[:2] {
-		answer, err := again.Restore(ctx, client.RestoreRequest{Index: s.Index, Share: s.Bytes[:]})
+		answer, err := again.Restore(ctx, types.RestoreRequest{Index: s.Index, Share: s.Bytes[:]})
 		if err != nil || answer.Restored != (i == 1) {
 			t.Fatalf("share %d: %+v, %v", s.Index, answer, err)
 		}
@@ -258,7 +258,7 @@ func TestRecoveryShares(t *testing.T) {
 func TestRefusals(t *testing.T) {
 	t.Parallel()
 	early := newWorld(t).start(t, t.TempDir())
-	if err := early.SetSealed(ctx, true, client.SealRequest{}); reason(err) != "not_initialised" {
+	if err := early.SetSealed(ctx, true, types.SealRequest{}); reason(err) != "not_initialised" {
 		t.Errorf("a seal without keys: %v", err)
 	}
 	if shares, err := early.RecoveryShares(ctx); secret.CodeOf(err) != secret.CodeUnavailable || len(shares) > 0 {
@@ -270,13 +270,13 @@ func TestRefusals(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	give := func(change func(*client.RestoreRequest)) error {
-		r := client.RestoreRequest{Index: shares[0].Index, Share: append([]byte(nil), shares[0].Bytes[:]...)}
+	give := func(change func(*types.RestoreRequest)) error {
+		r := types.RestoreRequest{Index: shares[0].Index, Share: append([]byte(nil), shares[0].Bytes[:]...)}
 		change(&r)
 		_, err := p.Restore(ctx, r)
 		return err
 	}
-	rekey := func(r client.RekeyRequest) error {
+	rekey := func(r types.RekeyRequest) error {
 		r.ID = strings.Repeat("0a", 16)
 		return p.Rekey(ctx, r)
 	}
@@ -285,32 +285,32 @@ func TestRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 	for want, do := range map[string]func() error{
-		"not_sealed":            func() error { return give(func(*client.RestoreRequest) {}) },
-		"share_foreign_cluster": func() error { return give(func(r *client.RestoreRequest) { r.Cluster = make([]byte, 16) }) },
-		"share_foreign":         func() error { return give(func(r *client.RestoreRequest) { r.Set = make([]byte, 16) }) },
-		"share_index_unknown":   func() error { return give(func(r *client.RestoreRequest) { r.Index = 9 }) },
+		"not_sealed":            func() error { return give(func(*types.RestoreRequest) {}) },
+		"share_foreign_cluster": func() error { return give(func(r *types.RestoreRequest) { r.Cluster = make([]byte, 16) }) },
+		"share_foreign":         func() error { return give(func(r *types.RestoreRequest) { r.Set = make([]byte, 16) }) },
+		"share_index_unknown":   func() error { return give(func(r *types.RestoreRequest) { r.Index = 9 }) },
 		"keeper_unknown": func() error {
 			p.setMembers(keymanager.Holder{ID: "nexus-1", Keepers: []string{"keeper-1"}})
-			return rekey(client.RekeyRequest{Force: true})
+			return rekey(types.RekeyRequest{Force: true})
 		},
 		"superseded": func() error {
-			return p.RecoveryWritten(ctx, client.RecoveryWrittenRequest{ShareSet: strings.Repeat("0a", 16)})
+			return p.RecoveryWritten(ctx, types.RecoveryWrittenRequest{ShareSet: strings.Repeat("0a", 16)})
 		},
 	} {
 		if err := do(); reason(err) != want {
 			t.Errorf("%v, want %s", err, want)
 		}
 	}
-	if err := rekey(client.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}}); secret.CodeOf(err) != secret.CodeInvalid {
+	if err := rekey(types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}}); secret.CodeOf(err) != secret.CodeInvalid {
 		t.Errorf("a Keeper that it does not know: %v", err)
 	}
 	if now, err := p.Keys(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil || p.door.Sealed() {
 		t.Errorf("something was changed: %+v, %v", now, err)
 	}
-	if err := p.SetSealed(ctx, true, client.SealRequest{}); err != nil {
+	if err := p.SetSealed(ctx, true, types.SealRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := give(func(*client.RestoreRequest) {}); reason(err) != "operator_sealed" {
+	if err := give(func(*types.RestoreRequest) {}); reason(err) != "operator_sealed" {
 		t.Errorf("a share for a sealed cluster: %v", err)
 	}
 }
@@ -322,7 +322,7 @@ func TestSealOfOnePeerNeedsItsDisk(t *testing.T) {
 	if err := os.RemoveAll(p.dir); err != nil {
 		t.Fatal(err)
 	}
-	if err := p.SetSealed(ctx, true, client.SealRequest{Peer: "nexus-1"}); secret.CodeOf(err) != secret.CodeUnavailable || p.PeerSealed() != nil {
+	if err := p.SetSealed(ctx, true, types.SealRequest{Peer: "nexus-1"}); secret.CodeOf(err) != secret.CodeUnavailable || p.PeerSealed() != nil {
 		t.Errorf("%v, %v", err, p.PeerSealed())
 	}
 }

@@ -5,14 +5,14 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
 // Initialise creates the root key of a new cluster.
-func (c *Custody) Initialise(ctx context.Context, q client.InitRequest) error {
+func (c *Custody) Initialise(ctx context.Context, q types.InitRequest) error {
 	if !c.replica.View().Founded() {
 		return secret.Errorf(secret.CodeUnavailable, "the cluster is still being formed: all peers must be up for that")
 	}

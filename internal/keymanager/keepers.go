@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"
@@ -203,7 +203,7 @@ func describeFew(l *look) string {
 }
 
 // alarms returns the alarms that result from a check.
-func (k *keepers) alarms(l *look) []client.Alarm {
+func (k *keepers) alarms(l *look) []types.Alarm {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if l.err != nil || l.good() > l.set.Threshold {
@@ -213,7 +213,7 @@ func (k *keepers) alarms(l *look) []client.Alarm {
 	if since.IsZero() { // the alarm has ended since
 		since = l.began
 	}
-	return []client.Alarm{{Kind: alarmFew, Detail: describeFew(l), Since: since}}
+	return []types.Alarm{{Kind: alarmFew, Detail: describeFew(l), Since: since}}
 }
 
 func (k *keepers) contacted(name string) *time.Time {
@@ -226,8 +226,8 @@ func (k *keepers) contacted(name string) *time.Time {
 }
 
 // status returns the result of a check for one Keeper.
-func (k *keepers) status(l *look, r seal.KeeperReport) client.KeeperStatus {
-	status := client.KeeperStatus{Name: r.Name, Index: r.Index, Health: string(r.Health), Detail: r.Detail, LastContact: k.contacted(r.Name)}
+func (k *keepers) status(l *look, r seal.KeeperReport) types.KeeperStatus {
+	status := types.KeeperStatus{Name: r.Name, Index: r.Index, Health: string(r.Health), Detail: r.Detail, LastContact: k.contacted(r.Name)}
 	if r.Index > 0 {
 		status.ShareSet = hex.EncodeToString(l.set.ID[:])
 	}
@@ -262,12 +262,12 @@ func (c *Custody) Watched() ([]seal.KeeperReport, bool) {
 
 // KeeperStatus returns the state of the Keepers from a recent check, and the resulting alarms of
 // the cluster.
-func (c *Custody) KeeperStatus(ctx context.Context) ([]client.KeeperStatus, []client.Alarm) {
-	list := []client.KeeperStatus{}
+func (c *Custody) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []types.Alarm) {
+	list := []types.KeeperStatus{}
 	l, err := c.keepers.lookSince(ctx, c.now().Add(-lookFresh))
 	if err != nil {
 		for _, name := range c.KeeperNames() {
-			list = append(list, client.KeeperStatus{Name: name, Health: "unknown", Detail: err.Error(), LastContact: c.keepers.contacted(name)})
+			list = append(list, types.KeeperStatus{Name: name, Health: "unknown", Detail: err.Error(), LastContact: c.keepers.contacted(name)})
 		}
 		return list, nil
 	}
@@ -280,7 +280,7 @@ func (c *Custody) KeeperStatus(ctx context.Context) ([]client.KeeperStatus, []cl
 // Keepers returns everything that this peer knows about the Keepers, and the status that each one
 // reports. If prove is true, the Keepers prove their shares now. Only an unsealed peer can verify
 // that.
-func (c *Custody) Keepers(ctx context.Context, prove bool) (answer client.KeepersAnswer, err error) {
+func (c *Custody) Keepers(ctx context.Context, prove bool) (answer types.KeepersAnswer, err error) {
 	since := c.now()
 	if prove && c.seal.Sealed() {
 		return answer, errSealedProof()
@@ -301,8 +301,8 @@ func (c *Custody) Keepers(ctx context.Context, prove bool) (answer client.Keeper
 	case prove && !l.hasProofs():
 		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify proofs before it has the root key of the last rekey; ask again, or ask another peer")
 	}
-	answer = client.KeepersAnswer{ShareSet: hex.EncodeToString(l.set.ID[:]), Shares: l.set.Shares, Threshold: l.set.Threshold, Good: seal.Count(l.reports),
-		Keepers: make([]client.KeeperInfo, len(l.reports))}
+	answer = types.KeepersAnswer{ShareSet: hex.EncodeToString(l.set.ID[:]), Shares: l.set.Shares, Threshold: l.set.Threshold, Good: seal.Count(l.reports),
+		Keepers: make([]types.KeeperInfo, len(l.reports))}
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
@@ -336,8 +336,8 @@ func (k *keepers) interviewAll(l *look) []interview {
 }
 
 // info joins what a Keeper has said with the result of its check.
-func (in interview) info(status client.KeeperStatus) client.KeeperInfo {
-	info := client.KeeperInfo{KeeperStatus: status, Version: in.said.Version, Holds: []client.KeeperSlot{}, Askers: []client.KeeperAsker{}}
+func (in interview) info(status types.KeeperStatus) types.KeeperInfo {
+	info := types.KeeperInfo{KeeperStatus: status, Version: in.said.Version, Holds: []types.KeeperSlot{}, Askers: []types.KeeperAsker{}}
 	if in.err != nil {
 		info.Silence = in.err.Error()
 	}
@@ -345,10 +345,10 @@ func (in interview) info(status client.KeeperStatus) client.KeeperInfo {
 		info.Started = &in.said.Started
 	}
 	for _, s := range in.said.Slots {
-		info.Holds = append(info.Holds, client.KeeperSlot{Set: hex.EncodeToString(s.Set[:]), Index: s.Index, Current: s.Current})
+		info.Holds = append(info.Holds, types.KeeperSlot{Set: hex.EncodeToString(s.Set[:]), Index: s.Index, Current: s.Current})
 	}
 	for _, a := range in.said.Askers {
-		info.Askers = append(info.Askers, client.KeeperAsker(a))
+		info.Askers = append(info.Askers, types.KeeperAsker(a))
 	}
 	return info
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -16,7 +16,7 @@ func TestCheckThatARekeyOvertakesIsRepeated(t *testing.T) {
 	t.Parallel()
 	p := opened(t)
 	p.world.keepers[0].beforeProof.Store(new(func() {
-		if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+		if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 			t.Error(err)
 		}
 	}))
@@ -37,7 +37,7 @@ func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 			t.Errorf("during the rekey: %d are good, %v", answer.Good, err)
 		}
 	}))
-	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 		t.Fatal(err)
 	}
 	if answer, err := p.Keepers(ctx, false); err != nil || answer.Good != 3 {
@@ -50,14 +50,14 @@ func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 func TestPeerBehindARekeyWarnsOfRestarts(t *testing.T) {
 	t.Parallel()
 	p := opened(t)
-	var alarms []client.Alarm
+	var alarms []types.Alarm
 	p.world.keepers[0].beforeSettle.Store(new(func() {
 		p.world.noRefill.Store(true)
 		p.world.lose()
 		p.world.ahead.Add(int64(time.Minute)) // so no earlier check is recent
 		_, alarms = p.KeeperStatus(ctx)
 	}))
-	if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 		t.Fatal(err)
 	}
 	if len(alarms) != 1 || !strings.Contains(alarms[0].Detail, "restart none") {

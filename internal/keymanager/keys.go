@@ -7,7 +7,7 @@ import (
 	"iter"
 	"strings"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/replica"
@@ -17,7 +17,7 @@ import (
 
 // RotateKeys puts a keyring with new keys into the log. It changes no records. The leader encrypts
 // them again later (runRotate).
-func (c *Custody) RotateKeys(ctx context.Context, q client.RotateRequest) error {
+func (c *Custody) RotateKeys(ctx context.Context, q types.RotateRequest) error {
 	list := seal.Rotatable
 	if len(q.Purposes) > 0 {
 		list = nil
@@ -45,21 +45,21 @@ func (c *Custody) MayChangeKeys() error {
 }
 
 // PruneKeys permanently deletes archived keys.
-func (c *Custody) PruneKeys(ctx context.Context, q client.PruneKeysRequest) (client.PruneKeysAnswer, error) {
+func (c *Custody) PruneKeys(ctx context.Context, q types.PruneKeysRequest) (types.PruneKeysAnswer, error) {
 	pruned, err := c.seal.Prune(ctx, c.ledger(), q.Before)
-	return client.PruneKeysAnswer{Pruned: pruned}, replica.KeyringError(err)
+	return types.PruneKeysAnswer{Pruned: pruned}, replica.KeyringError(err)
 }
 
 // Keys describes the keys, and counts the records under each one. It reads the headers of the
 // ciphertexts and decrypts nothing.
-func (c *Custody) Keys(ctx context.Context) (client.KeysAnswer, error) {
+func (c *Custody) Keys(ctx context.Context) (types.KeysAnswer, error) {
 	if _, err := c.ledger().State(ctx); err != nil {
-		return client.KeysAnswer{}, replica.Unavailable(err)
+		return types.KeysAnswer{}, replica.Unavailable(err)
 	}
 	view := c.replica.View()
 	epochs, err := c.seal.Epochs(replica.SealState(view))
 	if err != nil {
-		return client.KeysAnswer{}, replica.KeyringError(err)
+		return types.KeysAnswer{}, replica.KeyringError(err)
 	}
 	uses := make([]int, len(epochs))
 	count := func(sealed []byte) {
@@ -84,12 +84,12 @@ func (c *Custody) Keys(ctx context.Context) (client.KeysAnswer, error) {
 		return true
 	})
 	if err != nil {
-		return client.KeysAnswer{}, err
+		return types.KeysAnswer{}, err
 	}
 	pb := view.Seal()
-	status := client.KeysAnswer{Epochs: make([]client.KeyEpoch, 0, len(epochs)), ShareSet: describeSet(pb.Committed), Pending: describeSet(pb.Pending), Inherited: c.seal.Inherited()}
+	status := types.KeysAnswer{Epochs: make([]types.KeyEpoch, 0, len(epochs)), ShareSet: describeSet(pb.Committed), Pending: describeSet(pb.Pending), Inherited: c.seal.Inherited()}
 	for i, e := range epochs {
-		k := client.KeyEpoch{Purpose: string(e.Purpose), ID: hex.EncodeToString(e.ID), Status: string(e.Status), Created: e.Created}
+		k := types.KeyEpoch{Purpose: string(e.Purpose), ID: hex.EncodeToString(e.ID), Status: string(e.Status), Created: e.Created}
 		if e.Purpose == seal.Data || e.Purpose == seal.Path {
 			k.Records = &uses[i]
 		}
@@ -125,9 +125,9 @@ func ciphertexts(view *fsm.View) iter.Seq[[]byte] {
 	}
 }
 
-func describeSet(pb *fsmpb.ShareSet) *client.ShareSet {
+func describeSet(pb *fsmpb.ShareSet) *types.ShareSet {
 	if pb == nil {
 		return nil
 	}
-	return &client.ShareSet{ID: hex.EncodeToString(pb.Id), Shares: int(pb.Shares), Threshold: int(pb.Threshold), Keepers: pb.Keepers}
+	return &types.ShareSet{ID: hex.EncodeToString(pb.Id), Shares: int(pb.Shares), Threshold: int(pb.Threshold), Keepers: pb.Keepers}
 }

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
@@ -117,7 +117,7 @@ func (p *peer) beforeOpening(context.Context) error {
 func opened(t *testing.T) *peer {
 	t.Helper()
 	p := newWorld(t).start(t, t.TempDir())
-	if err := p.Initialise(ctx, client.InitRequest{}); err != nil {
+	if err := p.Initialise(ctx, types.InitRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	if p.door.Sealed() {

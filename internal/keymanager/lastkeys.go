@@ -5,7 +5,7 @@ import (
 	"encoding/hex"
 	"fmt"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
 	"github.com/spike-ha/spike-ha/seal"
@@ -49,7 +49,7 @@ func (c *Custody) MayVote(id string) error {
 	if !lacks || !others {
 		return nil
 	}
-	return &secret.Error{Code: secret.CodeConflict, Subject: "members", Reason: client.ReasonNotCaughtUp,
+	return &secret.Error{Code: secret.CodeConflict, Subject: "members", Reason: types.ReasonNotCaughtUp,
 		Message: id + " does not have its keys yet, which it gets from the Keepers within seconds; if it does not, 'spikectl status' says why"}
 }
 
@@ -149,7 +149,7 @@ func (c *Custody) WarnOfLast(ctx context.Context) {
 const AlarmRecovery = "recovery-missing"
 
 // RecoveryAlarm returns this alarm if the state requires it.
-func RecoveryAlarm(st seal.State) []client.Alarm {
+func RecoveryAlarm(st seal.State) []types.Alarm {
 	if st.Committed == nil || st.RecoveryWritten {
 		return nil
 	}
@@ -159,5 +159,5 @@ func RecoveryAlarm(st seal.State) []client.Alarm {
 	} else {
 		detail += "write them now: 'spikectl operator recover --recipients-file FILE'"
 	}
-	return []client.Alarm{{Kind: AlarmRecovery, Detail: detail}}
+	return []types.Alarm{{Kind: AlarmRecovery, Detail: detail}}
 }

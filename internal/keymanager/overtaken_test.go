@@ -6,7 +6,7 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
 )
@@ -23,7 +23,7 @@ func TestUnsealingThatARekeyOvertakesKeepsTheNewKey(t *testing.T) {
 	}
 	_, err := p.seal.UnsealCurrent(ctx, func(context.Context) (seal.State, error) {
 		read := state()
-		return read, p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true})
+		return read, p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true})
 	}, previous)
 	if inUse, _ := p.seal.ShareSetInUse(); inUse != state().Committed.ID || !errors.Is(err, seal.ErrStaleState) {
 		t.Errorf("the peer uses set %x instead of %x: %v", inUse, state().Committed.ID, err)
@@ -34,14 +34,14 @@ func TestUnsealingThatARekeyOvertakesKeepsTheNewKey(t *testing.T) {
 // from the Keepers, and makes another rekey. The first one must not bring its own key back.
 func TestLateEndOfAShareSetKeepsTheNewerKey(t *testing.T) {
 	t.Parallel()
-	rekey := func(p *peer) error { return p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}) }
+	rekey := func(p *peer) error { return p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}) }
 	for name, c := range map[string]struct {
 		start func(*testing.T) *peer
 		first func(*peer) error
 	}{
 		"bootstrap": {
 			func(t *testing.T) *peer { return newWorld(t).start(t, t.TempDir()) },
-			func(p *peer) error { return p.Initialise(ctx, client.InitRequest{}) },
+			func(p *peer) error { return p.Initialise(ctx, types.InitRequest{}) },
 		},
 		"rekey": {opened, rekey},
 	} {

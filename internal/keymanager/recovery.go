@@ -6,7 +6,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/internal/replica"
@@ -46,7 +46,7 @@ func (c *Custody) initialised(ctx context.Context) (seal.State, error) {
 }
 
 // RecoveryFiles encrypts the shares to the recipients in turn.
-func (c *Custody) RecoveryFiles(ctx context.Context, q client.RecoverRequest) (answer client.RecoverAnswer, err error) {
+func (c *Custody) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (answer types.RecoverAnswer, err error) {
 	recipients := q.Recipients
 	to := make([]recoveryfile.Recipient, len(recipients))
 	for i, text := range recipients {
@@ -75,7 +75,7 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q client.RecoverRequest) (a
 	if err != nil {
 		return answer, replica.KeyringError(err)
 	}
-	answer.Files = make([]client.RecoveryFile, len(shares))
+	answer.Files = make([]types.RecoveryFile, len(shares))
 	for i := range shares {
 		h := recoveryfile.Header{Cluster: st.Cluster, Set: st.Committed.ID, Index: shares[i].Index,
 			Shares: st.Committed.Shares, Threshold: st.Committed.Threshold, Created: c.now()}
@@ -83,10 +83,10 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q client.RecoverRequest) (a
 		content, writeErr := recoveryfile.Write(h, shares[i].Bytes[:], recipient)
 		shares[i].Wipe()
 		err = errors.Join(err, writeErr)
-		answer.Files[i] = client.RecoveryFile{Share: h.Index, Name: h.Name(), For: recipient.String(), Content: string(content)}
+		answer.Files[i] = types.RecoveryFile{Share: h.Index, Name: h.Name(), For: recipient.String(), Content: string(content)}
 	}
 	if err != nil {
-		return client.RecoverAnswer{}, &secret.Error{Code: secret.CodeInternal, Message: "the shares could not be encrypted", Cause: err}
+		return types.RecoverAnswer{}, &secret.Error{Code: secret.CodeInternal, Message: "the shares could not be encrypted", Cause: err}
 	}
 	return answer, nil
 }
@@ -94,8 +94,8 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q client.RecoverRequest) (a
 // RecoveryWritten records that recovery shares of the set were written. The caller had the shares,
 // and knows only that each one is on a disk, encrypted. The cluster cannot know whether people keep
 // the files.
-func (c *Custody) RecoveryWritten(ctx context.Context, q client.RecoveryWrittenRequest) error {
-	set, err := client.ParseID(q.ShareSet)
+func (c *Custody) RecoveryWritten(ctx context.Context, q types.RecoveryWrittenRequest) error {
+	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
 		return err
 	}
@@ -115,24 +115,24 @@ const callShare = "custody.share"
 
 // Restore checks the share against its fingerprint, and then sends it to the leader, which collects
 // shares. This is the only request that a peer forwards for a caller.
-func (c *Custody) Restore(ctx context.Context, share client.RestoreRequest) (client.RestoreAnswer, error) {
+func (c *Custody) Restore(ctx context.Context, share types.RestoreRequest) (types.RestoreAnswer, error) {
 	st, err := c.ledger().State(ctx)
 	if err != nil {
-		return client.RestoreAnswer{}, replica.Unavailable(err)
+		return types.RestoreAnswer{}, replica.Unavailable(err)
 	}
 	if err := Restorable(st, share); err != nil {
-		return client.RestoreAnswer{}, err
+		return types.RestoreAnswer{}, err
 	}
 	check := seal.NewCollector()
 	defer check.Close()
 	if _, err := check.Add(st, share.Index, share.Share); err != nil {
-		return client.RestoreAnswer{}, ShareError(err)
+		return types.RestoreAnswer{}, ShareError(err)
 	}
-	return rpc.Ask[client.RestoreRequest, client.RestoreAnswer](ctx, c.cfg.Link, rpc.Leader, callShare, share)
+	return rpc.Ask[types.RestoreRequest, types.RestoreAnswer](ctx, c.cfg.Link, rpc.Leader, callShare, share)
 }
 
 // Restorable returns an error if this share cannot be used with the given state.
-func Restorable(st seal.State, share client.RestoreRequest) error {
+func Restorable(st seal.State, share types.RestoreRequest) error {
 	switch {
 	case st.Committed == nil:
 		return ShareError(seal.ErrNotInitialised)
@@ -147,20 +147,20 @@ func Restorable(st seal.State, share client.RestoreRequest) error {
 }
 
 // Collect stores a share for UnsealFrom, before there is a cluster.
-func (c *Custody) Collect(st seal.State, share client.RestoreRequest) (client.RestoreAnswer, error) {
+func (c *Custody) Collect(st seal.State, share types.RestoreRequest) (types.RestoreAnswer, error) {
 	if err := Restorable(st, share); err != nil {
-		return client.RestoreAnswer{}, err
+		return types.RestoreAnswer{}, err
 	}
 	p, err := c.collector.Add(st, share.Index, share.Share)
 	if err != nil {
-		return client.RestoreAnswer{}, ShareError(err)
+		return types.RestoreAnswer{}, ShareError(err)
 	}
-	return client.RestoreAnswer{Collected: p.Collected, Remaining: p.Remaining, Given: p.Given}, nil
+	return types.RestoreAnswer{Collected: p.Collected, Remaining: p.Remaining, Given: p.Given}, nil
 }
 
 // collectHere collects shares on the leader. The share that completes the threshold unseals the
 // leader. Then the leader refills the Keepers, and the other peers unseal from them.
-func (c *Custody) collectHere(ctx context.Context, share client.RestoreRequest) (answer client.RestoreAnswer, err error) {
+func (c *Custody) collectHere(ctx context.Context, share types.RestoreRequest) (answer types.RestoreAnswer, err error) {
 	defer share.Wipe()
 	st, err := c.ledger().State(ctx)
 	if err != nil {
@@ -179,7 +179,7 @@ func (c *Custody) collectHere(ctx context.Context, share client.RestoreRequest) 
 	// were dropped.
 	if c.peerSealed.Load() || c.replica.View().Seal().Sealed || !c.replica.Leads() {
 		c.collector.Close()
-		return client.RestoreAnswer{}, badShare("sealed_or_deposed", "the cluster or its leader was sealed, or another leads, in this moment; see 'spikectl status' and give the shares again")
+		return types.RestoreAnswer{}, badShare("sealed_or_deposed", "the cluster or its leader was sealed, or another leads, in this moment; see 'spikectl status' and give the shares again")
 	}
 	if answer.Remaining > 0 {
 		return answer, nil

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/secret"
@@ -15,8 +15,8 @@ import (
 
 // Rekey replaces the root key of the cluster. The peer that gets the request does it. It needs its
 // keys, the Keepers and the log, but it need not be the leader.
-func (c *Custody) Rekey(ctx context.Context, r client.RekeyRequest) error {
-	id, err := client.ParseID(r.ID)
+func (c *Custody) Rekey(ctx context.Context, r types.RekeyRequest) error {
+	id, err := types.ParseID(r.ID)
 	if err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func (c *Custody) Rekey(ctx context.Context, r client.RekeyRequest) error {
 }
 
 // CancelRekey abandons a pending share set.
-func (c *Custody) CancelRekey(ctx context.Context) (answer client.CancelAnswer, err error) {
+func (c *Custody) CancelRekey(ctx context.Context) (answer types.CancelAnswer, err error) {
 	set, err := seal.Cancel(ctx, c.ledger())
 	switch {
 	case errors.Is(err, seal.ErrSuperseded):

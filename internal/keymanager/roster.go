@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
@@ -74,12 +74,12 @@ func (c *Custody) noteRosters(differences []string) {
 }
 
 // Alarms returns the alarms of this peer, from memory.
-func (c *Custody) Alarms() []client.Alarm {
+func (c *Custody) Alarms() []types.Alarm {
 	a := &c.rosters
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.detail == "" {
 		return nil
 	}
-	return []client.Alarm{{Kind: AlarmRoster, Detail: a.detail, Since: a.since}}
+	return []types.Alarm{{Kind: AlarmRoster, Detail: a.detail, Since: a.since}}
 }

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/seal"
@@ -87,7 +87,7 @@ func (c *Custody) RotateByAge(now time.Time) error {
 	ctx, cancel := c.step()
 	defer cancel()
 	return c.door.OfOwnAccord(ownAccord, "key.rotate", "setting key-max-age", strings.Join(old, " "),
-		func() error { return c.RotateKeys(ctx, client.RotateRequest{Purposes: old}) })
+		func() error { return c.RotateKeys(ctx, types.RotateRequest{Purposes: old}) })
 }
 
 // Wait is what RotateInherited remembers between its calls.

@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
@@ -32,7 +32,7 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	restore := sync.OnceFunc(func() { p.restore(previous) })
 	p.door.beforeArchiving.Store(&restore)
 
-	if err := p.RotateKeys(ctx, client.RotateRequest{Purposes: []string{"data"}}); err != nil {
+	if err := p.RotateKeys(ctx, types.RotateRequest{Purposes: []string{"data"}}); err != nil {
 		t.Fatal(err)
 	}
 	p.eventually("the previous key is archived", func() bool {
@@ -55,12 +55,12 @@ func TestRotationDoesNotOutrunARekey(t *testing.T) {
 	t.Parallel()
 	p := opened(t)
 	rekey := func() {
-		if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+		if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 			t.Error(err)
 		}
 	}
 	p.afterReport.Store(&rekey)
-	if err := p.RotateKeys(ctx, client.RotateRequest{}); secret.CodeOf(err) != secret.CodeUnavailable {
+	if err := p.RotateKeys(ctx, types.RotateRequest{}); secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Errorf("%v, want a refusal that the client retries", err)
 	}
 }
@@ -82,7 +82,7 @@ func TestRotationWaitsForASilentMember(t *testing.T) {
 		silent, late := keymanager.Holder{ID: "nexus-2", Silent: true}, keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous"}
 		rekey := func() {
 			p.setMembers(silent)
-			if err := p.Rekey(ctx, client.RekeyRequest{ID: client.NewID(), Force: true}); err != nil {
+			if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -7,7 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/durable"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
@@ -49,7 +49,7 @@ func (c *Custody) errPeerSealed() error {
 // SetSealed seals or unseals the cluster, or one peer. It does nothing if that is already so.
 // Before it seals the cluster, it checks that the cluster can be unsealed again. The log refuses
 // the seal if another share set was committed after that check.
-func (c *Custody) SetSealed(ctx context.Context, sealed bool, q client.SealRequest) error {
+func (c *Custody) SetSealed(ctx context.Context, sealed bool, q types.SealRequest) error {
 	if q.Peer != "" {
 		return rpc.Order(ctx, c.cfg.Link, q.Peer, callSeal, sealCall{On: sealed, Force: q.Force},
 			"nothing was changed there, as far as can be known; stop the process to be sure that it has no keys")

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -21,7 +21,7 @@ func TestAlarmForAnotherState(t *testing.T) {
 			return err
 		}
 		for _, p := range status.Peers[:2] {
-			if !slices.ContainsFunc(p.Alarms, func(a client.Alarm) bool { return a.Kind == "state-differs" }) {
+			if !slices.ContainsFunc(p.Alarms, func(a types.Alarm) bool { return a.Kind == "state-differs" }) {
 				return fmt.Errorf("%s has %+v", p.ID, p.Alarms)
 			}
 		}

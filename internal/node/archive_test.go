@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -109,7 +109,7 @@ func TestRestoreFromArchive(t *testing.T) {
 	wrong := shares[1]
 	wrong.Share = bytes.Clone(wrong.Share)
 	wrong.Share[0] ^= 1
-	restoring.Shares = []client.RestoreRequest{shares[0], wrong}
+	restoring.Shares = []types.RestoreRequest{shares[0], wrong}
 	if _, _, err := node.Restore(ctx, restoring); reason(err) != "share_wrong" {
 		t.Fatalf("a wrong share: %v", err)
 	}

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/audit/denials"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -87,7 +87,7 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 			}
 		}
 		if !decided && strings.HasPrefix(route, "/v1/") && !strings.Contains(route, "?") &&
-			route != client.WireMetadata {
+			route != types.WireMetadata {
 			t.Errorf("no request to %s came as far as a decision: add a body that does", route)
 		}
 	}
@@ -169,7 +169,7 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 	for role, name := range map[string]string{"superuser": "team/db", "auditor": ""} {
 		c.Start(0)
 		c.Ready()
-		q := client.AuditSearchRequest{Identity: c.Source(nodetest.Role("operator")).ID().String(), Path: "team/"}
+		q := types.AuditSearchRequest{Identity: c.Source(nodetest.Role("operator")).ID().String(), Path: "team/"}
 		var names, gaps []string
 		for more := true; more; more = q.Next != "" {
 			page, err := c.Client(nodetest.Role(role)).SearchAudit(ctx, q)
@@ -184,7 +184,7 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 			}
 			q.Next = page.Next
 		}
-		if !slices.Equal(names, []string{name}) || !slices.Equal(slices.Compact(gaps), []string{client.GapLost}) {
+		if !slices.Equal(names, []string{name}) || !slices.Equal(slices.Compact(gaps), []string{types.GapLost}) {
 			t.Errorf("the %s finds the names %q and the gaps %q", role, names, gaps)
 		}
 		c.Stop(0)

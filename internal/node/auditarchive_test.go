@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -80,7 +80,7 @@ func auditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, peers 
 	}
 }
 
-func verifyAudit(t *testing.T, a *snapshot.Archive, shares []client.RestoreRequest) (map[string]backup.ArchivedLog, []audit.Finding) {
+func verifyAudit(t *testing.T, a *snapshot.Archive, shares []types.RestoreRequest) (map[string]backup.ArchivedLog, []audit.Finding) {
 	t.Helper()
 	logs, noState, err := backup.VerifyAudit(ctx, backup.Reading{Archive: a, Shares: shares}, "")
 	if err != nil || noState != nil {
@@ -215,7 +215,7 @@ func TestAuditArchive(t *testing.T) {
 
 // While the store refuses objects, answers and rotation continue, and the status shows the
 // problem. A sealed peer ships nothing. Neither case leaves a gap, and neither does a restart.
-func TestAuditShippingGoesOn(t *testing.T) {
+func TestSlowAuditShippingGoesOn(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := shippingAudit(t, dir)

@@ -11,6 +11,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/seal/recoveryfile"
@@ -18,7 +19,7 @@ import (
 )
 
 // opened returns the shares in recovery files.
-func opened(t *testing.T, files []client.RecoveryFile, identities ...age.Identity) (list []client.RestoreRequest) {
+func opened(t *testing.T, files []types.RecoveryFile, identities ...age.Identity) (list []types.RestoreRequest) {
 	t.Helper()
 	for _, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
@@ -29,19 +30,19 @@ func opened(t *testing.T, files []client.RecoveryFile, identities ...age.Identit
 		if err != nil {
 			t.Fatal(err)
 		}
-		list = append(list, client.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return list
 }
 
 // recovered returns all shares of a cluster, encrypted to one person.
-func recovered(t *testing.T, c *nodetest.Cluster) []client.RestoreRequest {
+func recovered(t *testing.T, c *nodetest.Cluster) []types.RestoreRequest {
 	t.Helper()
 	key, err := age.GenerateHybridIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}
-	files, err := c.Client(nodetest.Role("recover")).Recover(ctx, client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := c.Client(nodetest.Role("recover")).Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,17 +76,17 @@ func TestBreakGlass(t *testing.T) {
 	for i := range 3 {
 		each = append(each, c.Client(nodetest.Role("restore"), i))
 	}
-	change := func(of client.RestoreRequest, edit func(*client.RestoreRequest)) client.RestoreRequest {
+	change := func(of types.RestoreRequest, edit func(*types.RestoreRequest)) types.RestoreRequest {
 		of.Share, of.Cluster, of.Set = bytes.Clone(of.Share), bytes.Clone(of.Cluster), bytes.Clone(of.Set)
 		edit(&of)
 		return of
 	}
-	swapped := change(shares[1], func(r *client.RestoreRequest) { r.Index = 1 })
-	wrong := map[string]client.RestoreRequest{
-		"share_wrong":           change(shares[2], func(r *client.RestoreRequest) { r.Share[31] ^= 1 }),
-		"share_index_unknown":   change(shares[2], func(r *client.RestoreRequest) { r.Index = 6 }),
-		"share_foreign_cluster": change(shares[2], func(r *client.RestoreRequest) { r.Cluster[0] ^= 1 }),
-		"share_foreign":         change(shares[2], func(r *client.RestoreRequest) { r.Set[0] ^= 1 }),
+	swapped := change(shares[1], func(r *types.RestoreRequest) { r.Index = 1 })
+	wrong := map[string]types.RestoreRequest{
+		"share_wrong":           change(shares[2], func(r *types.RestoreRequest) { r.Share[31] ^= 1 }),
+		"share_index_unknown":   change(shares[2], func(r *types.RestoreRequest) { r.Index = 6 }),
+		"share_foreign_cluster": change(shares[2], func(r *types.RestoreRequest) { r.Cluster[0] ^= 1 }),
+		"share_foreign":         change(shares[2], func(r *types.RestoreRequest) { r.Set[0] ^= 1 }),
 	}
 	for given, at := range []int{0, 3, 4} {
 		for reasonWanted, r := range wrong {
@@ -93,7 +94,7 @@ func TestBreakGlass(t *testing.T) {
 				t.Errorf("after %d shares, %s: %v", given, reasonWanted, err)
 			}
 		}
-		for _, r := range []client.RestoreRequest{swapped, {}, {Index: 1, Share: []byte("short")}, {Index: 1, Share: make([]byte, 32)}, {Index: 300, Share: make([]byte, 32)}} {
+		for _, r := range []types.RestoreRequest{swapped, {}, {Index: 1, Share: []byte("short")}, {Index: 1, Share: make([]byte, 32)}, {Index: 300, Share: make([]byte, 32)}} {
 			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid {
 				t.Errorf("after %d shares, %v: %v", given, r, err)
 			}
@@ -161,18 +162,18 @@ func TestRecoveryFilesAreDealt(t *testing.T) {
 		recipients, identities = append(recipients, key.Recipient().String()), append(identities, key)
 	}
 	for n, reasonWanted := range map[int]string{0: "", 1: "one_holder", 6: ""} {
-		if _, err := cl.Recover(ctx, client.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || reason(err) != reasonWanted {
+		if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || reason(err) != reasonWanted {
 			t.Errorf("%d recipients: %v", n, err)
 		}
 	}
-	if _, err := cl.Recover(ctx, client.RecoverRequest{Recipients: []string{recipients[0], "age1nobody"}}); secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{recipients[0], "age1nobody"}}); secret.CodeOf(err) != secret.CodeInvalid {
 		t.Errorf("a recipient that cannot be: %v", err)
 	}
-	if _, err := c.Client(nodetest.Role("superuser")).Recover(ctx, client.RecoverRequest{Recipients: recipients[:5]}); secret.CodeOf(err) != secret.CodeDenied {
+	if _, err := c.Client(nodetest.Role("superuser")).Recover(ctx, types.RecoverRequest{Recipients: recipients[:5]}); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("a superuser took the shares: %v", err)
 	}
 	// Shares 1 to 5 go to the recipients 1, 2, 3, 1, 2, so no recipient has three.
-	files, err := cl.Recover(ctx, client.RecoverRequest{Recipients: recipients[:3]})
+	files, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:3]})
 	if err != nil {
 		t.Fatal(err)
 	}

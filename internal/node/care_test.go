@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -70,7 +71,7 @@ func flip(t *testing.T, dir, name string) {
 	}
 }
 
-func drilled(t *testing.T, cl *client.Client) client.DrillAnswer {
+func drilled(t *testing.T, cl *client.Client) types.DrillAnswer {
 	t.Helper()
 	d, err := cl.DrillArchive(ctx)
 	if err != nil || !d.Done {
@@ -176,7 +177,7 @@ func exportedIndex(t *testing.T, cl *client.Client) uint64 {
 	return newestSnapshot(t, snapshot.New(file, "", "")).Last
 }
 
-func alarmed(st client.Status) bool {
+func alarmed(st types.Status) bool {
 	for _, a := range st.Alarms {
 		if a.Kind == "archive-drill-failed" {
 			return true
@@ -187,7 +188,7 @@ func alarmed(st client.Status) bool {
 
 // A new cluster starts from the file that any peer exports, while the original cluster
 // continues.
-func TestSingleFileArchive(t *testing.T) {
+func TestSlowSingleFileArchive(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1}) // without an archive
 	super := c.Client(nodetest.Role("superuser"))
@@ -271,7 +272,7 @@ func counted(t *testing.T, a *snapshot.Archive, kind snapshot.Kind) (names []str
 	return names
 }
 
-func careFor(t *testing.T, cl *client.Client) client.SnapshotsAnswer {
+func careFor(t *testing.T, cl *client.Client) types.SnapshotsAnswer {
 	t.Helper()
 	care, err := cl.Snapshots(ctx)
 	if err != nil {
@@ -281,9 +282,9 @@ func careFor(t *testing.T, cl *client.Client) client.SnapshotsAnswer {
 }
 
 // drillsOf waits until n drills are recorded.
-func drillsOf(t *testing.T, cl *client.Client, n int) client.SnapshotsAnswer {
+func drillsOf(t *testing.T, cl *client.Client, n int) types.SnapshotsAnswer {
 	t.Helper()
-	var care client.SnapshotsAnswer
+	var care types.SnapshotsAnswer
 	nodetest.Eventually(t, fmt.Sprintf("%d drills", n), func() (err error) {
 		if care, err = cl.Snapshots(ctx); err == nil && len(care.Drills) < n {
 			err = fmt.Errorf("%d drills", len(care.Drills))
@@ -311,11 +312,11 @@ func ptr[T any](v T) *T { return &v }
 // The leader runs a drill when the last recorded one is old enough, even if another leader ran that
 // one. It prunes after a successful drill, and never after a failed one. The settings survive
 // a restart.
-func TestCareBySchedule(t *testing.T) {
+func TestLongCareBySchedule(t *testing.T) {
 	t.Parallel()
 	c, a, dir, clock := cared(t, nil)
 	super := c.Client(nodetest.Role("superuser"))
-	if _, err := super.PutSettings(ctx, client.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(3600)), KeepMinimum: ptr(uint32(1)), KeepHourly: ptr(uint32(1))}); err != nil {
+	if _, err := super.PutSettings(ctx, types.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(3600)), KeepMinimum: ptr(uint32(1)), KeepHourly: ptr(uint32(1))}); err != nil {
 		t.Fatal(err)
 	}
 	saved(t, super, 3)
@@ -401,13 +402,13 @@ func TestCareBySchedule(t *testing.T) {
 	c.Start(before)
 	c.Ready()
 	care = careFor(t, c.Client(nodetest.Role("operator"), before))
-	if care.Retention != (client.Retention{Minimum: 1, Hourly: 1}) || care.DrillSeconds != 3600 || len(care.Drills) != 6 {
+	if care.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || care.DrillSeconds != 3600 || len(care.Drills) != 6 {
 		t.Fatalf("%+v", care)
 	}
-	if _, err := super.PutSettings(ctx, client.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(0))}); err != nil {
+	if _, err := super.PutSettings(ctx, types.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(0))}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := super.PutSettings(ctx, client.SettingsRequest{MaxVersions: ptr(uint32(7))}); err != nil { // this change leaves the other settings unchanged
+	if _, err := super.PutSettings(ctx, types.SettingsRequest{MaxVersions: ptr(uint32(7))}); err != nil { // this change leaves the other settings unchanged
 		t.Fatal(err)
 	}
 	if care = careFor(t, super); care.NextDrill != nil || care.Retention.Minimum != 1 || care.DrillSeconds != 0 {
@@ -416,7 +417,7 @@ func TestCareBySchedule(t *testing.T) {
 }
 
 // A drill finds a missing segment, and a missing archive.
-func TestDrillFindsWhatIsMissing(t *testing.T) {
+func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 	t.Parallel()
 	c, a, dir, _ := cared(t, nil)
 	super := c.Client(nodetest.Role("superuser"))
@@ -454,7 +455,7 @@ func TestDrillFindsWhatIsMissing(t *testing.T) {
 
 // A store that hangs cannot delay a drill beyond its time limit, and a cancelled drill is not
 // recorded. A store that forbids deletion is a state, and not a repeated error.
-func TestCareWithAStoreThatRefuses(t *testing.T) {
+func TestSlowCareWithAStoreThatRefuses(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	proxy := server.Proxy(t, 1)
@@ -465,7 +466,7 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 		cfg.Archive, cfg.Now = proxy.URL("care"), clock.now
 	}})
 	super := c.Client(nodetest.Role("superuser"))
-	settings := client.SettingsRequest{KeepMinimum: ptr(uint32(1)), ArchiveDrillSeconds: ptr(uint64(0))}
+	settings := types.SettingsRequest{KeepMinimum: ptr(uint32(1)), ArchiveDrillSeconds: ptr(uint64(0))}
 	if _, err := super.PutSettings(ctx, settings); err != nil {
 		t.Fatal(err)
 	}
@@ -474,7 +475,7 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 	proxy.Do(s3server.Rule{Fault: s3server.Hang, Method: "GET", Name: "/snapshot/"})
 	waiting, leave := context.WithCancel(ctx)
 	defer leave()
-	left := make(chan client.DrillAnswer, 1)
+	left := make(chan types.DrillAnswer, 1)
 	go func() {
 		d, _ := super.DrillArchive(waiting)
 		left <- d
@@ -497,7 +498,7 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 	}
 	c.Ready()
 	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "GET", Name: "/snapshot/"}) // for new requests only
-	var refused client.DrillAnswer
+	var refused types.DrillAnswer
 	nodetest.Eventually(t, "the drill from before the seal has ended", func() (err error) {
 		refused, err = super.DrillArchive(ctx)
 		return err
@@ -519,7 +520,7 @@ func TestCareWithAStoreThatRefuses(t *testing.T) {
 	if care := careFor(t, super); len(care.Drills) != 2 || !care.Drills[0].OK || care.Drills[1].ID != refused.ID {
 		t.Fatalf("what was given up is on record: %+v", care.Drills)
 	}
-	var pruned *client.Pruned
+	var pruned *types.Pruned
 	nodetest.Eventually(t, "the refusal is shown", func() error {
 		clock.advance(10 * time.Second) // the leader waits a minute from when it notices the unseal
 		if pruned = careFor(t, super).Pruned; pruned == nil || !pruned.Forbidden || pruned.Deleted != 0 {

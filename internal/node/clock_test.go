@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
@@ -25,7 +25,7 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	su := c.Client(nodetest.Role("superuser"), leader)
 	put := func(path string, after time.Duration) {
 		t.Helper()
-		request := client.MetadataRequest{Path: path, DeleteAfterSeconds: new(uint64(after.Seconds()))}
+		request := types.MetadataRequest{Path: path, DeleteAfterSeconds: new(uint64(after.Seconds()))}
 		if _, err := su.PutMetadata(ctx, request); err != nil {
 			t.Fatal(err)
 		}
@@ -43,7 +43,7 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 				return errors.New("it is still live")
 			}
 			status, err := su.Status(ctx)
-			isSkew := func(a client.Alarm) bool { return a.Kind == "clock-skew" }
+			isSkew := func(a types.Alarm) bool { return a.Kind == "clock-skew" }
 			if err == nil && !slices.ContainsFunc(status.Peers[leader].Alarms, isSkew) {
 				err = errors.New("no alarm")
 			}

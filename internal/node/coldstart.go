@@ -3,7 +3,7 @@ package node
 import (
 	"context"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/keymanager"
 )
@@ -42,7 +42,7 @@ type keys struct {
 	n *Node
 }
 
-func (k keys) Restore(ctx context.Context, share client.RestoreRequest) (client.RestoreAnswer, error) {
+func (k keys) Restore(ctx context.Context, share types.RestoreRequest) (types.RestoreAnswer, error) {
 	if _, _, formed := k.n.cluster.Identity(); !formed && k.n.cfg.RestoreLatest {
 		return k.n.cold.Give(share)
 	}

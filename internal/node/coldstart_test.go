@@ -96,7 +96,7 @@ func dropsKeys(t *testing.T, c *nodetest.Cluster, i int) {
 
 // All disks are lost, but the Keepers still run. The peers restore all shipped data by
 // themselves, and continue from there.
-func TestColdStart(t *testing.T) {
+func TestSlowColdStart(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := shipping(t, dir)
@@ -122,7 +122,7 @@ func TestColdStart(t *testing.T) {
 // The Keepers are lost together with the disks. The coordinator waits for recovery shares,
 // refuses wrong ones, and opens the cluster with them. Data that is later shipped under the
 // previous incarnation is never taken for its state.
-func TestColdStartWithShares(t *testing.T) {
+func TestSlowColdStartWithShares(t *testing.T) {
 	t.Parallel()
 	dir, late := t.TempDir(), t.TempDir()
 	c := shipping(t, dir)
@@ -186,7 +186,7 @@ func TestColdStartWithShares(t *testing.T) {
 // Two sets of peers start from one archive at the same time. One has the keys from its Keepers,
 // and the other from recovery shares. Only one set succeeds. The other names it, forms no
 // cluster and keeps no keys.
-func TestColdStartOfTwoSets(t *testing.T) {
+func TestSlowColdStartOfTwoSets(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	one := shipping(t, dir)
@@ -265,7 +265,7 @@ func copyTo(t *testing.T, to, from string) {
 }
 
 // The peers respect the state of the archive, and form no other cluster instead.
-func TestColdStartRefuses(t *testing.T) {
+func TestSlowColdStartRefuses(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
 	c := shipping(t, root)
@@ -351,7 +351,7 @@ func TestColdStartRefuses(t *testing.T) {
 
 // Another set of peers was first and has shipped since. A peer that had begun, but could not
 // claim the incarnation, names that set.
-func TestColdStartTooLate(t *testing.T) {
+func TestSlowColdStartTooLate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := shipping(t, dir)

@@ -7,7 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -37,7 +37,7 @@ var anything = rapid.Custom(func(t *rapid.T) secret.Values {
 
 // What is put is what comes back: through each peer, and after a rotation of the keys, a restart from
 // snapshots, and a restore of the archive.
-func TestContentsStay(t *testing.T) {
+func TestSlowContentsStay(t *testing.T) {
 	t.Parallel()
 	c, a, super := archiving(t)
 	put := map[string]secret.Values{}
@@ -49,7 +49,7 @@ func TestContentsStay(t *testing.T) {
 		}
 	}
 	owner, days := "team-ä", uint64(86400)
-	if _, err := super.PutMetadata(ctx, client.MetadataRequest{Path: "only/metadata", Custom: map[string]*string{"owner": &owner}, DeleteAfterSeconds: &days}); err != nil {
+	if _, err := super.PutMetadata(ctx, types.MetadataRequest{Path: "only/metadata", Custom: map[string]*string{"owner": &owner}, DeleteAfterSeconds: &days}); err != nil {
 		t.Fatal(err)
 	}
 	check := func(when string) {
@@ -86,7 +86,7 @@ func TestContentsStay(t *testing.T) {
 		t.Fatal(err)
 	}
 	shipped(t, c, a)
-	plan, err := c.Node(1).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+	plan, err := c.Node(1).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
 	}

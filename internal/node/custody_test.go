@@ -11,6 +11,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -40,7 +41,7 @@ func writeRecovery(t *testing.T, c *nodetest.Cluster) {
 		t.Fatal(err)
 	}
 	cl := c.Client(nodetest.Role("recover"))
-	files, err := cl.Recover(ctx, client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -185,11 +186,11 @@ func TestRekeyWantsNewRecoveryShares(t *testing.T) {
 	}
 	old := status.Peers[0].ShareSet
 	c.StopKeeper(0)
-	if err := su.Rekey(ctx, client.RekeyRequest{}); reason(err) != "keepers_missing" || hasAlarm(t, su, "recovery-missing") {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); reason(err) != "keepers_missing" || hasAlarm(t, su, "recovery-missing") {
 		t.Error("a rekey without a Keeper, which would end the shares that people hold:", err)
 	}
 	c.StartKeeper(0)
-	nodetest.Eventually(t, "a rekey", func() error { return su.Rekey(ctx, client.RekeyRequest{}) })
+	nodetest.Eventually(t, "a rekey", func() error { return su.Rekey(ctx, types.RekeyRequest{}) })
 	if !hasAlarm(t, su, "recovery-missing") {
 		t.Error("shares from before a rekey count for the set after it")
 	}

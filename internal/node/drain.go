@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
 	"github.com/spike-ha/spike-ha/internal/wait"
@@ -105,18 +105,18 @@ func (n *Node) drainHere(ctx context.Context, call drainCall) (done struct{}, er
 
 // servingPeers asks the other members, and returns those that have their keys and accept clients.
 // Those that have applied most come first.
-func (n *Node) servingPeers() []client.PeerStatus {
+func (n *Node) servingPeers() []types.PeerStatus {
 	members := slices.DeleteFunc(n.cluster.Status().Members, func(m cluster.Member) bool { return m.ID == n.cfg.ID })
-	list := slices.DeleteFunc(n.askPeers(members), func(p client.PeerStatus) bool {
+	list := slices.DeleteFunc(n.askPeers(members), func(p types.PeerStatus) bool {
 		return !p.Reachable || p.Sealed || p.Draining || p.AuditFailed
 	})
-	slices.SortStableFunc(list, func(a, b client.PeerStatus) int { return cmp.Compare(b.AppliedIndex, a.AppliedIndex) })
+	slices.SortStableFunc(list, func(a, b types.PeerStatus) int { return cmp.Compare(b.AppliedIndex, a.AppliedIndex) })
 	return list
 }
 
 // handOver hands leadership to the first voter in list that accepts it. It does nothing if this
 // peer does not lead.
-func (n *Node) handOver(ctx context.Context, list []client.PeerStatus) error {
+func (n *Node) handOver(ctx context.Context, list []types.PeerStatus) error {
 	err := errors.New("no other voter has its keys and takes clients")
 	for _, p := range list {
 		if !n.replica.Leads() {

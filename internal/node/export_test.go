@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/internal/backup"
@@ -97,12 +97,12 @@ func (n *Node) Poke() { n.custody.Wake() }
 
 // PlanRestore and RestoreLive do what a superuser can request. progress runs in this process,
 // and the restore waits while it does.
-func (n *Node) PlanRestore(ctx context.Context, target client.RestoreArchiveRequest) (client.RestorePlan, error) {
-	return n.backup.Restore(ctx, target, func(client.RestoreLine) {})
+func (n *Node) PlanRestore(ctx context.Context, target types.RestoreArchiveRequest) (types.RestorePlan, error) {
+	return n.backup.Restore(ctx, target, func(types.RestoreLine) {})
 }
 
-func (n *Node) RestoreLive(ctx context.Context, code string, progress func(client.RestoreLine)) (client.RestorePlan, error) {
-	return n.backup.Restore(ctx, client.RestoreArchiveRequest{Confirm: code}, progress)
+func (n *Node) RestoreLive(ctx context.Context, code string, progress func(types.RestoreLine)) (types.RestorePlan, error) {
+	return n.backup.Restore(ctx, types.RestoreArchiveRequest{Confirm: code}, progress)
 }
 
 // Staged describes the staging area of this peer's state.
@@ -139,8 +139,8 @@ func (n *Node) SayOtherState() {
 }
 
 // LateShare delivers a recovery share that was sent to this peer while it was the leader.
-func (n *Node) LateShare(ctx context.Context, share client.RestoreRequest) error {
-	_, err := rpc.Ask[client.RestoreRequest, client.RestoreAnswer](ctx, replicated{n.cluster},
+func (n *Node) LateShare(ctx context.Context, share types.RestoreRequest) error {
+	_, err := rpc.Ask[types.RestoreRequest, types.RestoreAnswer](ctx, replicated{n.cluster},
 		n.cfg.ID, "custody.share", share)
 	return err
 }

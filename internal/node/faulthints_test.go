@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -26,7 +26,7 @@ func wantMatch(t *testing.T, output, pattern string) []string {
 }
 
 // A closed audit file has lost its end, so the peer cannot archive it.
-func TestHintAboutACutAuditFile(t *testing.T) {
+func TestLongHintAboutACutAuditFile(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.AuditFileBytes = 4 << 10 }})
@@ -52,7 +52,7 @@ func TestHintAboutACutAuditFile(t *testing.T) {
 }
 
 // The store refuses the log during a live restore. The status shows the store's answer.
-func TestHintAboutAnArchiveBehind(t *testing.T) {
+func TestLongHintAboutAnArchiveBehind(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	server.Bucket(t, "behind")
@@ -63,11 +63,11 @@ func TestHintAboutAnArchiveBehind(t *testing.T) {
 	saved(t, super, 1)
 	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
 	put(t, super, "kept", "value")
-	plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 	if reason(err) != "archive_behind" {
 		t.Fatalf("the restore ends with %v", err)
 	}
@@ -76,7 +76,7 @@ func TestHintAboutAnArchiveBehind(t *testing.T) {
 }
 
 // A peer restores nothing from a store that ignores conditions. The probe shows that fault.
-func TestHintAboutIgnoredConditions(t *testing.T) {
+func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	direct, proxy := server.Bucket(t, "ignorant"), server.Proxy(t, 1)
@@ -93,7 +93,7 @@ func TestHintAboutIgnoredConditions(t *testing.T) {
 }
 
 // A value does not decrypt. As the hint says, the status counts a damaged name, but not that value.
-func TestHintAboutADamagedRecord(t *testing.T) {
+func TestLongHintAboutADamagedRecord(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	for _, part := range []replica.Kind{replica.KindName, replica.KindValue} {

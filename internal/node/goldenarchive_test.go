@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -25,7 +25,7 @@ type goldenState struct {
 
 // golden describes testdata/archive-1/archive.
 type golden struct {
-	Shares []client.RestoreRequest // of a cluster that no longer exists
+	Shares []types.RestoreRequest // of a cluster that no longer exists
 	States []goldenState
 }
 
@@ -82,7 +82,7 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	for i := range 12 {
 		put(t, super, fmt.Sprintf("a/%d", i%8), fmt.Sprint("value ", i))
 	}
-	_, err := super.PutPolicy(ctx, client.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a"), Permissions: []string{"read"}})
+	_, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a"), Permissions: []string{"read"}})
 	must(err)
 	note()
 	_, err = super.Delete(ctx, "a/1")
@@ -92,7 +92,7 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
 	put(t, super, "a/3", "after the rotation")
 	note()
-	must(super.Rekey(ctx, client.RekeyRequest{}))
+	must(super.Rekey(ctx, types.RekeyRequest{}))
 	settled(t, c, super)
 	put(t, super, "a/4", "after the rekey")
 	note()

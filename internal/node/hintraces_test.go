@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
@@ -121,7 +121,7 @@ func followUntil(t *testing.T, c *nodetest.Cluster, text, words, pattern string)
 }
 
 // A request that loses a race advises a command that shows what the other request did.
-func TestHintsAfterALostRace(t *testing.T) {
+func TestLongHintsAfterALostRace(t *testing.T) {
 	t.Parallel()
 	var b breakpoints
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Now = b.now }})
@@ -146,7 +146,7 @@ func TestHintsAfterALostRace(t *testing.T) {
 }
 
 // A command that is interrupted after its main work advises how to finish.
-func TestHintsAfterAnInterruption(t *testing.T) {
+func TestLongHintsAfterAnInterruption(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	super := c.Client(nodetest.Role("superuser"))
@@ -179,7 +179,7 @@ func TestHintsAfterAnInterruption(t *testing.T) {
 }
 
 // A rotation is refused while a peer lacks the new root key. The status names the cause.
-func TestHintAboutAPeerBehindARekey(t *testing.T) {
+func TestLongHintAboutAPeerBehindARekey(t *testing.T) {
 	t.Parallel()
 	var gates []*gate
 	c := nodetest.Booted(t, nodetest.Options{Configure: gated(t, 2, &gates)})
@@ -198,7 +198,7 @@ func TestHintAboutAPeerBehindARekey(t *testing.T) {
 }
 
 // A peer that cannot collect recovery shares advises how to reach one that can.
-func TestHintsAboutTheCollectorOfShares(t *testing.T) {
+func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	super, restore := c.Client(nodetest.Role("superuser")), c.Client(nodetest.Role("restore"))
@@ -241,7 +241,7 @@ func TestHintsAboutTheCollectorOfShares(t *testing.T) {
 
 // The leader adds a member after the follower has stopped waiting for it. The test uses plain HTTP,
 // because package client would retry the request.
-func TestHintAboutAnUnknownChangeOfMembers(t *testing.T) {
+func TestLongHintAboutAnUnknownChangeOfMembers(t *testing.T) {
 	t.Parallel()
 	var b breakpoints
 	c := nodetest.Booted(t, nodetest.Options{Log: &b})
@@ -252,7 +252,7 @@ func TestHintAboutAnUnknownChangeOfMembers(t *testing.T) {
 	config := c.Source(nodetest.Role("superuser")).Client(nodetest.Anyone)
 	caller := &http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: nodetest.Patience}
 	defer caller.CloseIdleConnections()
-	response, err := caller.Post(c.Address((c.Leader()+1)%3)+client.RouteMemberAdd, "application/json",
+	response, err := caller.Post(c.Address((c.Leader()+1)%3)+types.RouteMemberAdd, "application/json",
 		strings.NewReader(`{"id":"nexus-4","address":"127.0.0.1:1"}`))
 	if err != nil {
 		t.Fatal(err)

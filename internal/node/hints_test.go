@@ -54,7 +54,7 @@ func follow(t *testing.T, c *nodetest.Cluster, text, words string, fill ...strin
 }
 
 // Messages about a bucket that refuses or hangs advise commands that work in that state.
-func TestHintsAboutABucket(t *testing.T) {
+func TestLongHintsAboutABucket(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	proxy := server.Proxy(t, 1)

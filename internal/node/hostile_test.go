@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -35,7 +35,7 @@ func (outsider) Tag(string) ([]byte, error) {
 // An outsider that may only add objects plants a snapshot far ahead, the next segments, and the
 // oldest keyring as the newest. The next leader still ships and raises an alarm, and the archive restores
 // everything with the current shares.
-func TestHostileWriterInTheArchive(t *testing.T) {
+func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
@@ -101,7 +101,7 @@ func TestHostileWriterInTheArchive(t *testing.T) {
 		}
 		return errors.New("no peer ships")
 	})
-	report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: []client.RestoreRequest{shares[0], shares[1]}})
+	report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: []types.RestoreRequest{shares[0], shares[1]}})
 	if err != nil || report.Secrets != 5 || !strings.Contains(report.Ignored, "52 with") || time.Since(report.Newest) > time.Hour {
 		t.Errorf("%+v, %v", report, err)
 	}

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
@@ -19,7 +19,7 @@ func TestIdleClientBesideBusyOnes(t *testing.T) {
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, c *node.Config) { c.RetryWindow = window }})
 	idle, busy := c.Client("/spike/pilot/role/superuser"), c.Client("/spike/pilot/role/superuser")
 	value := map[string]string{"v": "x"}
-	if _, err := idle.List(t.Context(), client.ListRequest{}); err != nil { // gives the client the index for its next write id
+	if _, err := idle.List(t.Context(), types.ListRequest{}); err != nil { // gives the client the index for its next write id
 		t.Fatal(err)
 	}
 	for i := range 2 * window {

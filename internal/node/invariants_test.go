@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -30,7 +31,7 @@ var ctx = context.Background()
 func exact(s string) secret.Pattern  { return secret.Pattern{Kind: secret.Exact, Text: s} }
 func prefix(s string) secret.Pattern { return secret.Pattern{Kind: secret.Prefix, Text: s} }
 
-func put(t *testing.T, c *client.Client, path, value string) client.ChangeAnswer {
+func put(t *testing.T, c *client.Client, path, value string) types.ChangeAnswer {
 	t.Helper()
 	answer, err := c.Put(ctx, path, map[string]string{"value": value}, nil)
 	if err != nil {
@@ -60,7 +61,7 @@ func TestInvariant1NoPlaintextOnDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := su.PutPolicy(ctx, client.Policy{Name: policyName, SPIFFEID: exact("spiffe://example.org/workload/canaryapp7d1f"), Path: prefix(pattern), Permissions: []string{"read"}}); err != nil {
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: policyName, SPIFFEID: exact("spiffe://example.org/workload/canaryapp7d1f"), Path: prefix(pattern), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
 	su.Get(ctx, path, 0)
@@ -156,7 +157,7 @@ func TestInvariant2SealedPeersKeepTheQuorum(t *testing.T) {
 }
 
 // Invariant 2: a sealed leader hands leadership to a peer with keys.
-func TestInvariant2SealedLeaderHandsOver(t *testing.T) {
+func TestSlowInvariant2SealedLeaderHandsOver(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	for i := range 3 {
@@ -254,7 +255,7 @@ func TestInvariant7RevocationHoldsEverywhere(t *testing.T) {
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
 	const app = "/workload/web"
-	policy := client.Policy{Name: "web", SPIFFEID: exact("spiffe://" + nodetest.Domain + app), Path: prefix("web"), Permissions: []string{"read"}}
+	policy := types.Policy{Name: "web", SPIFFEID: exact("spiffe://" + nodetest.Domain + app), Path: prefix("web"), Permissions: []string{"read"}}
 	put(t, su, "web/db", "x")
 	var readers [3]*client.Client
 	for i := range readers {
@@ -488,7 +489,7 @@ func TestInvariant7SealHoldsEverywhere(t *testing.T) {
 }
 
 // A Keeper that hangs must not keep the others from being refilled.
-func TestKeepersAreRefilledBesideOneThatHangs(t *testing.T) {
+func TestSlowKeepersAreRefilledBesideOneThatHangs(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	c.HangKeeper(0)
@@ -551,7 +552,7 @@ func TestInvariant10TwoBootstraps(t *testing.T) {
 	for i := range 3 {
 		cl := c.Client("/spike/bootstrap", i)
 		wg.Go(func() {
-			switch err := cl.Init(ctx, client.InitRequest{}); secret.CodeOf(err) {
+			switch err := cl.Init(ctx, types.InitRequest{}); secret.CodeOf(err) {
 			case "":
 				won.Add(1)
 			case secret.CodeConflict:
@@ -567,7 +568,7 @@ func TestInvariant10TwoBootstraps(t *testing.T) {
 	c.Ready()
 	su := c.Client(nodetest.Role("superuser"))
 	put(t, su, "a/b", "x")
-	if err := c.Client("/spike/bootstrap").Init(ctx, client.InitRequest{}); secret.CodeOf(err) != secret.CodeConflict {
+	if err := c.Client("/spike/bootstrap").Init(ctx, types.InitRequest{}); secret.CodeOf(err) != secret.CodeConflict {
 		t.Fatalf("a second bootstrap: %v", err)
 	}
 	for i := range 3 { // the keys of one peer open the data of another, also after a restart

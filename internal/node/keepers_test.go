@@ -26,7 +26,7 @@ func verified(cl *client.Client, good int) error {
 
 // Each unsealed peer makes the Keepers prove their shares. A sealed peer says that it cannot.
 // All peers report which identities asked the Keepers.
-func TestKeepersAreProven(t *testing.T) {
+func TestSlowKeepersAreProven(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	for i := range 3 {
@@ -60,7 +60,7 @@ func TestKeepersAreProven(t *testing.T) {
 
 // A script has the Keepers verified in a loop, more often than they answer one peer. They stay
 // good, and a Keeper that restarts meanwhile gets its share again.
-func TestKeepersVerifiedInALoop(t *testing.T) {
+func TestSlowKeepersVerifiedInALoop(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	cl := c.Client(nodetest.Role("operator"))
@@ -76,7 +76,7 @@ func TestKeepersVerifiedInALoop(t *testing.T) {
 }
 
 // A peer without keys cannot check any proof. It says so, and reports what the Keepers claim.
-func TestSealedPeerCannotHaveKeepersProven(t *testing.T) {
+func TestSlowSealedPeerCannotHaveKeepersProven(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	cl := c.Client(nodetest.Role("superuser"))
@@ -102,7 +102,7 @@ func TestSealedPeerCannotHaveKeepersProven(t *testing.T) {
 
 // Fewer good Keepers than one above the threshold cause an alarm, which lasts as long as the
 // problem.
-func TestAlarmForFewKeepers(t *testing.T) {
+func TestSlowAlarmForFewKeepers(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	writeRecovery(t, c)
@@ -234,8 +234,8 @@ func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 }
 
 // A recovery is undone after the recovered peer has told all Keepers its members. The peer that was
-// left out still gets its keys. In TestStates of package cli, timing decides whether the Keepers were told.
-func TestUndoneRecoveryGetsItsKeys(t *testing.T) {
+// left out still gets its keys. In TestSlowStates of package cli, timing decides whether the Keepers were told.
+func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 2})
 	put(t, c.Client(nodetest.Role("superuser")), "kept", "x")

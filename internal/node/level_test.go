@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -14,12 +15,12 @@ import (
 
 // Reads of level index: a client reads its own writes through every peer. It can still read
 // from a peer without a quorum. That peer never claims that a secret is missing.
-func TestIndexReads(t *testing.T) {
+func TestSlowIndexReads(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
 	on := true
-	if _, err := su.PutSettings(ctx, client.SettingsRequest{IndexReads: &on}); err != nil {
+	if _, err := su.PutSettings(ctx, types.SettingsRequest{IndexReads: &on}); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 3 {

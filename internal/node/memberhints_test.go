@@ -79,7 +79,7 @@ func followRejoin(t *testing.T, c *nodetest.Cluster, advice string, i int) {
 }
 
 // The refused start and "cluster inspect" both advise repeating an interrupted recovery.
-func TestHintsAboutAnInterruptedRecovery(t *testing.T) {
+func TestLongHintsAboutAnInterruptedRecovery(t *testing.T) {
 	t.Parallel()
 	for name, advice := range map[string]func(*testing.T, *nodetest.Cluster) string{
 		"start": func(t *testing.T, c *nodetest.Cluster) string {
@@ -111,7 +111,7 @@ func TestHintsAboutAnInterruptedRecovery(t *testing.T) {
 }
 
 // A new cluster has formed, and one peer gets back the last disk of the previous cluster.
-func TestHintAboutTheLastDisk(t *testing.T) {
+func TestLongHintAboutTheLastDisk(t *testing.T) {
 	t.Parallel()
 	c := withSecret(t)
 	stopPeers(c)
@@ -135,7 +135,7 @@ func TestHintAboutTheLastDisk(t *testing.T) {
 }
 
 // One peer was recovered while the other two went on.
-func TestHintAboutAPeerApart(t *testing.T) {
+func TestLongHintAboutAPeerApart(t *testing.T) {
 	t.Parallel()
 	c := withSecret(t)
 	stopPeers(c)
@@ -182,7 +182,7 @@ func TestHintAboutAPeerApart(t *testing.T) {
 }
 
 // The peer that would restore the archive has lost its disk, and a majority still has its data.
-func TestHintAboutARefusedColdStart(t *testing.T) {
+func TestLongHintAboutARefusedColdStart(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
 	c := withSecret(t)

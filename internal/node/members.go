@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -15,24 +15,24 @@ import (
 // members changes the membership through the leader. It implements admin.Members.
 type members struct{ n *Node }
 
-func (m members) Add(ctx context.Context, q client.AddMemberRequest) error {
+func (m members) Add(ctx context.Context, q types.AddMemberRequest) error {
 	return memberError(q.ID, m.n.cluster.AddLearner(ctx, q.ID, q.Address))
 }
 
-func (m members) Promote(ctx context.Context, q client.MemberRequest) error {
+func (m members) Promote(ctx context.Context, q types.MemberRequest) error {
 	if err := m.n.custody.MayVote(q.ID); err != nil {
 		return err
 	}
 	return memberError(q.ID, m.n.cluster.Promote(ctx, q.ID))
 }
 
-func (m members) Demote(ctx context.Context, q client.MemberRequest) error {
+func (m members) Demote(ctx context.Context, q types.MemberRequest) error {
 	return memberError(q.ID, m.n.cluster.Demote(ctx, q.ID))
 }
 
 // Remove removes a member. Without Force it refuses to remove the last peer with keys, because
 // a removed peer drops them.
-func (m members) Remove(ctx context.Context, q client.MemberRequest) error {
+func (m members) Remove(ctx context.Context, q types.MemberRequest) error {
 	remove := func(ctx context.Context) error { return memberError(q.ID, m.n.cluster.Remove(ctx, q.ID)) }
 	if q.Force {
 		return remove(ctx)
@@ -40,7 +40,7 @@ func (m members) Remove(ctx context.Context, q client.MemberRequest) error {
 	return m.n.custody.Remove(ctx, q.ID, remove)
 }
 
-func (m members) Transfer(ctx context.Context, q client.MemberRequest) error {
+func (m members) Transfer(ctx context.Context, q types.MemberRequest) error {
 	c := m.n.cluster
 	err := c.Transfer(ctx, q.ID)
 	if errors.Is(err, cluster.ErrUnknownPeer) && slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
@@ -49,11 +49,11 @@ func (m members) Transfer(ctx context.Context, q client.MemberRequest) error {
 	return memberError(q.ID, err)
 }
 
-func (m members) Drain(ctx context.Context, q client.MemberRequest) error {
+func (m members) Drain(ctx context.Context, q types.MemberRequest) error {
 	return m.n.drainPeer(ctx, q.ID, true)
 }
 
-func (m members) Undrain(ctx context.Context, q client.MemberRequest) error {
+func (m members) Undrain(ctx context.Context, q types.MemberRequest) error {
 	return m.n.drainPeer(ctx, q.ID, false)
 }
 
@@ -61,15 +61,15 @@ func (m members) Undrain(ctx context.Context, q client.MemberRequest) error {
 // setting dead-peer-after.
 func (n *Node) removeDead(ctx context.Context, id string, silent time.Duration) error {
 	return n.bySetting(ctx, "dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
-		func() error { return members{n}.Remove(ctx, client.MemberRequest{ID: id}) })
+		func() error { return members{n}.Remove(ctx, types.MemberRequest{ID: id}) })
 }
 
 // takeIn adds a learner, or promotes it if address is empty, because of a setting.
 func (n *Node) takeIn(ctx context.Context, setting, id, address string) error {
 	if address == "" {
-		return n.bySetting(ctx, setting, "cluster.members.promote", "member "+id, func() error { return members{n}.Promote(ctx, client.MemberRequest{ID: id}) })
+		return n.bySetting(ctx, setting, "cluster.members.promote", "member "+id, func() error { return members{n}.Promote(ctx, types.MemberRequest{ID: id}) })
 	}
-	return n.bySetting(ctx, setting, "cluster.members.add", "member "+id, func() error { return members{n}.Add(ctx, client.AddMemberRequest{ID: id, Address: address}) })
+	return n.bySetting(ctx, setting, "cluster.members.add", "member "+id, func() error { return members{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address}) })
 }
 
 // bySetting changes the members because of a setting, and records that in the audit log.
@@ -123,9 +123,9 @@ var refusals = []struct {
 	err    error
 	reason string
 }{
-	{cluster.ErrNotCaughtUp, client.ReasonNotCaughtUp},
+	{cluster.ErrNotCaughtUp, types.ReasonNotCaughtUp},
 	{cluster.ErrQuorumAtRisk, "quorum_at_risk"},
-	{cluster.ErrChangeUnderWay, client.ReasonChangeUnderWay},
+	{cluster.ErrChangeUnderWay, types.ReasonChangeUnderWay},
 	{cluster.ErrMember, "member_exists"},
 	{cluster.ErrSilentPeer, "peer_silent"},
 	{cluster.ErrForeignData, "foreign_data"},

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -93,10 +93,10 @@ func TestLifeOfAMember(t *testing.T) {
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	var e *secret.Error
-	if _, _, err := learner.Get(short, "a/b", 0); !errors.As(err, &e) || e.Code != secret.CodeUnavailable || e.Reason != client.ReasonRemoved {
+	if _, _, err := learner.Get(short, "a/b", 0); !errors.As(err, &e) || e.Code != secret.CodeUnavailable || e.Reason != types.ReasonRemoved {
 		t.Errorf("a removed peer answered %v", err)
 	}
-	if s, err := learner.StatusOf(ctx, 0); err != nil || !slices.ContainsFunc(s.Peers, func(p client.PeerStatus) bool { return p.ID == s.AskedPeer && p.State == "removed" }) {
+	if s, err := learner.StatusOf(ctx, 0); err != nil || !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.AskedPeer && p.State == "removed" }) {
 		t.Errorf("the status of a removed peer: %+v, %v", s, err)
 	}
 	if values, _, err := su.Get(ctx, "a/c", 0); err != nil || values["k"] != "by the learner" {

@@ -5,7 +5,7 @@ import (
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // alarmMemoryLimit means that the system would kill this peer before the state reaches its limit.
@@ -43,12 +43,12 @@ func memoryShortage(memory, stateLimit uint64) (problem, advice string) {
 }
 
 // memoryAlarms compares this peer's memory with the state limit that the cluster has now.
-func (n *Node) memoryAlarms() []client.Alarm {
+func (n *Node) memoryAlarms() []types.Alarm {
 	view := n.replica.View()
 	_, stateLimit := view.Size()
 	problem, advice := memoryShortage(n.cfg.MemoryLimit, stateLimit)
 	if problem == "" || view.Index() == 0 { // before the first entry, the limit is only a default
 		return nil
 	}
-	return []client.Alarm{{Kind: alarmMemoryLimit, Detail: problem + "; " + advice}}
+	return []types.Alarm{{Kind: alarmMemoryLimit, Detail: problem + "; " + advice}}
 }

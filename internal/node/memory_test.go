@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
@@ -21,7 +21,7 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 		t.Helper()
 		nodetest.Eventually(t, fmt.Sprint("the alarm is on: ", want), func() error {
 			alarms := c.Node(0).Status(t.Context()).Peers[0].Alarms
-			if slices.ContainsFunc(alarms, func(a client.Alarm) bool { return a.Kind == "memory-too-small" }) != want {
+			if slices.ContainsFunc(alarms, func(a types.Alarm) bool { return a.Kind == "memory-too-small" }) != want {
 				return fmt.Errorf("the alarms are %v", alarms)
 			}
 			return nil

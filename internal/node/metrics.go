@@ -5,7 +5,7 @@ import (
 	"sort"
 
 	"github.com/spike-ha/spike-ha/api"
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/backup"
@@ -69,7 +69,7 @@ func (m collector) core(s metrics.Sink, status cluster.Status) {
 	alarms := slices.Concat(n.backup.Alarms(), n.accord.Alarms(), n.custody.Alarms())
 	for _, kind := range []string{statecheck.Alarm, keymanager.AlarmRoster, backup.AlarmForeign, backup.AlarmCut,
 		backup.AlarmStore, backup.AlarmSuperseded} {
-		on := slices.ContainsFunc(alarms, func(a client.Alarm) bool { return a.Kind == kind })
+		on := slices.ContainsFunc(alarms, func(a types.Alarm) bool { return a.Kind == kind })
 		s.Flag("spike_alarm", alarmHelp, on, "kind", kind)
 	}
 	s.Flag("spike_alarm", alarmHelp, len(n.clock.Alarms()) > 0, "kind", clock.Alarm)

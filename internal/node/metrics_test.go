@@ -16,7 +16,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -171,7 +171,7 @@ func TestMetricsAreDocumented(t *testing.T) {
 
 // The metrics follow the events at a peer. They contain no names of secrets, policies or
 // identities.
-func TestMetricsMove(t *testing.T) {
+func TestSlowMetricsMove(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Configure: withMetrics})
 	ctx := context.Background()
@@ -183,7 +183,7 @@ func TestMetricsMove(t *testing.T) {
 	if _, err := su.Put(ctx, canary+"/path", map[string]string{canary: canary}, nil); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := su.PutPolicy(ctx, client.Policy{Name: canary, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.Domain + "/workload/" + canary},
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: canary, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.Domain + "/workload/" + canary},
 		Path: secret.Pattern{Kind: secret.Prefix, Text: canary + "/"}, Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
@@ -50,13 +50,13 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 			t.Errorf("not %q, but: %s", words, hint)
 		}
 	}
-	if err := boot.Init(ctx, client.InitRequest{}); reason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
+	if err := boot.Init(ctx, types.InitRequest{}); reason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
 		t.Error("a new cluster took the place of the one that was lost:", err)
 	}
 	// Even --new-cluster does not overwrite the shares of the Keepers, which are the only keys.
 	c.StopKeeper(0)
 	c.StartKeeper(0)
-	if err := c.Client("/spike/bootstrap", 0).Init(ctx, client.InitRequest{NewCluster: true}); err == nil || !strings.Contains(err.Error(), "leave it running") || strings.Contains(err.Error(), "restart") {
+	if err := c.Client("/spike/bootstrap", 0).Init(ctx, types.InitRequest{NewCluster: true}); err == nil || !strings.Contains(err.Error(), "leave it running") || strings.Contains(err.Error(), "restart") {
 		t.Error("the Keepers took shares of a new cluster, or are to be restarted:", err)
 	}
 

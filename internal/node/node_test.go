@@ -36,7 +36,7 @@ func TestPutAndGetThroughEveryPeer(t *testing.T) {
 
 // A peer that lost its disk answers, but does not count for a quorum. The status must not claim
 // that another peer may fail.
-func TestStatusDoesNotCountAWipedPeer(t *testing.T) {
+func TestSlowStatusDoesNotCountAWipedPeer(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	wiped := (c.Leader() + 1) % 3
@@ -66,7 +66,7 @@ func TestStatusDoesNotCountAWipedPeer(t *testing.T) {
 
 // Without a majority, a change is certainly not made, and the caller learns that. This also
 // holds if the caller's time limit ends before the peer's.
-func TestWithoutAMajorityNothingIsInDoubt(t *testing.T) {
+func TestSlowWithoutAMajorityNothingIsInDoubt(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	left := c.Leader()

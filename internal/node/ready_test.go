@@ -55,7 +55,7 @@ func TestReadiness(t *testing.T) {
 
 // The probes of a cluster from its start to its end. The peers are alive all the time, even if
 // little works. They are ready when they can serve clients.
-func TestProbes(t *testing.T) {
+func TestSlowProbes(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		withMetrics(i, cfg)

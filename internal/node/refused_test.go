@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -110,40 +111,40 @@ func TestInvariant6RefusedIsNeverMade(t *testing.T) {
 	root := c.Client("/spike/pilot/role/superuser")
 	none := secret.Version(0)
 	value := map[string]string{"v": "x"}
-	do := func(_ client.ChangeAnswer, err error) {
+	do := func(_ types.ChangeAnswer, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	policy := client.Policy{Name: "p", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/web"), Path: prefix("a"), Permissions: []string{"read"}}
+	policy := types.Policy{Name: "p", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/web"), Path: prefix("a"), Permissions: []string{"read"}}
 	h := hold(t, c.Address(0)[len("https://"):])
 	for name, test := range map[string]struct {
-		ask            func(context.Context, *client.Client) (client.ChangeAnswer, error)
+		ask            func(context.Context, *client.Client) (types.ChangeAnswer, error)
 		before, change func()
 		want           secret.Code
 		stays          func() error
 	}{
 		"purge": {want: secret.CodeNotFound,
-			ask: func(ctx context.Context, cl *client.Client) (client.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
 				return cl.Purge(ctx, "purge")
 			},
 			change: func() { do(root.Put(ctx, "purge", value, nil)) },
 			stays:  func() error { _, _, err := root.Get(ctx, "purge", 0); return err }},
 		"create": {want: secret.CodeConflict, before: func() { do(root.Put(ctx, "create", value, nil)) },
-			ask: func(ctx context.Context, cl *client.Client) (client.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
 				return cl.Put(ctx, "create", value, &none)
 			},
 			change: func() { do(root.Purge(ctx, "create")) },
 			stays:  func() error { _, err := root.Metadata(ctx, "create"); return gone(err) }},
 		"undelete": {want: secret.CodeNotFound, before: func() { do(root.Put(ctx, "undelete", value, nil)) },
-			ask: func(ctx context.Context, cl *client.Client) (client.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
 				return cl.Undelete(ctx, "undelete")
 			},
 			change: func() { do(root.Delete(ctx, "undelete")) },
 			stays:  func() error { _, _, err := root.Get(ctx, "undelete", 0); return gone(err) }},
 		"policy": {want: secret.CodeNotFound,
-			ask: func(ctx context.Context, cl *client.Client) (client.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
 				return cl.DeletePolicy(ctx, "p")
 			},
 			change: func() { do(root.PutPolicy(ctx, policy)) },

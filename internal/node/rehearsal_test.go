@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -41,7 +42,7 @@ func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 }
 
 // restoredPeer restores the archive in dir into another cluster, and waits until that serves.
-func restoredPeer(t *testing.T, dir string, shares []client.RestoreRequest, rehearse bool) *nodetest.Cluster {
+func restoredPeer(t *testing.T, dir string, shares []types.RestoreRequest, rehearse bool) *nodetest.Cluster {
 	t.Helper()
 	c := emptyPeer(t, dir)
 	_, _, err := node.Restore(ctx, node.Restoring{Reading: backup.Reading{Archive: archiveOf(t, dir), Shares: shares},
@@ -54,7 +55,7 @@ func restoredPeer(t *testing.T, dir string, shares []client.RestoreRequest, rehe
 	return c
 }
 
-func giveShares(t *testing.T, c *nodetest.Cluster, shares []client.RestoreRequest) {
+func giveShares(t *testing.T, c *nodetest.Cluster, shares []types.RestoreRequest) {
 	t.Helper()
 	cl := c.Client(nodetest.Role("restore"))
 	for _, s := range shares[:2] {
@@ -99,7 +100,7 @@ func filesIn(t *testing.T, dir string) map[string]int {
 
 // A rehearsal reads the archive and changes nothing in it: not after a restart without any setting, and
 // not when a peer that joined it leads.
-func TestRehearsalNeverWrites(t *testing.T) {
+func TestSlowRehearsalNeverWrites(t *testing.T) {
 	t.Parallel()
 	for _, how := range []string{"by hand", "cold start"} {
 		t.Run(how, func(t *testing.T) {
@@ -123,7 +124,7 @@ func TestRehearsalNeverWrites(t *testing.T) {
 			}
 			nodetest.Eventually(t, "the Keepers have their shares", func() error {
 				keepers := c.Node(0).Status(ctx).Keepers
-				if slices.ContainsFunc(keepers, func(k client.KeeperStatus) bool { return k.Health != "good" }) {
+				if slices.ContainsFunc(keepers, func(k types.KeeperStatus) bool { return k.Health != "good" }) {
 					return fmt.Errorf("%+v", keepers)
 				}
 				return nil
@@ -152,9 +153,9 @@ func TestRehearsalNeverWrites(t *testing.T) {
 			if reason(saving) != "rehearsal" || reason(drilling) != "rehearsal" {
 				t.Errorf("save: %v; drill: %v", saving, drilling)
 			}
-			plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+			plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 			if err == nil {
-				_, err = super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+				_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 			}
 			if err != nil || get(t, super, "a") != "archived" {
 				t.Errorf("a restore into the rehearsal: %v", err)
@@ -181,7 +182,7 @@ func TestRehearsalNeverWrites(t *testing.T) {
 
 // A second cluster is restored while production runs. Production raises an alarm, and no reader chooses
 // between the two. Production can be restored by its number, with the keys that it made since.
-func TestTwoClustersInOneArchive(t *testing.T) {
+func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	production := archivingPeer(t, dir)
@@ -195,7 +196,7 @@ func TestTwoClustersInOneArchive(t *testing.T) {
 
 	nodetest.Eventually(t, "production raises the alarm, and records a failed drill", func() error {
 		s := production.Node(0).Status(ctx)
-		raised := slices.ContainsFunc(s.Peers[0].Alarms, func(a client.Alarm) bool {
+		raised := slices.ContainsFunc(s.Peers[0].Alarms, func(a types.Alarm) bool {
 			return a.Kind == backup.AlarmSuperseded
 		})
 		if !raised || s.Drill == nil || !strings.Contains(s.Drill.Reason, "higher incarnation") {
@@ -213,7 +214,7 @@ func TestTwoClustersInOneArchive(t *testing.T) {
 	if d := drilled(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
 		t.Errorf("the drill of the stray cluster: %+v", d)
 	}
-	plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil || plan.Incarnation != 1 {
 		t.Errorf("a restore into production: %+v, %v", plan, err)
 	}

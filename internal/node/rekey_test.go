@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -26,7 +27,7 @@ import (
 
 // settled waits until every running peer uses the current root key. No key from before the
 // rekey may be in use, and no record may be under one.
-func settled(t *testing.T, c *nodetest.Cluster, cl *client.Client) (set client.ShareSet) {
+func settled(t *testing.T, c *nodetest.Cluster, cl *client.Client) (set types.ShareSet) {
 	t.Helper()
 	nodetest.Eventually(t, "the rekey is over", func() error {
 		keys, err := cl.Keys(ctx)
@@ -84,15 +85,15 @@ func hammer(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func())
 				default:
 				}
 				path, want := fmt.Sprintf("load/%d", i), fmt.Sprint(n)
-				var changed client.ChangeAnswer
-				if err := post(client.RouteSecretPut, client.PutRequest{Path: path, Values: secret.Values{"v": secret.Text(want)}}, &changed); err != nil {
+				var changed types.ChangeAnswer
+				if err := post(types.RouteSecretPut, types.PutRequest{Path: path, Values: secret.Values{"v": secret.Text(want)}}, &changed); err != nil {
 					t.Errorf("put through peer %d: %v", i+1, err)
 					return
 				}
 				var got struct {
 					Values map[string]string `json:"values"`
 				}
-				if err := post(client.RouteSecretGet, client.GetRequest{Path: path}, &got); err != nil || got.Values["v"] != want {
+				if err := post(types.RouteSecretGet, types.GetRequest{Path: path}, &got); err != nil || got.Values["v"] != want {
 					t.Errorf("get through peer %d: %v %v, want %s", i+1, got.Values, err, want)
 					return
 				}
@@ -105,7 +106,7 @@ func hammer(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func())
 
 // Several rekeys in a row, one by each peer, with different numbers and different Keepers. No
 // request fails. Peers that start afterwards unseal with only the new shares.
-func TestInvariant10RekeyUnderLoad(t *testing.T) {
+func TestSlowInvariant10RekeyUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Keepers: 5})
 	su := c.Client(nodetest.Role("superuser"))
@@ -118,7 +119,7 @@ func TestInvariant10RekeyUnderLoad(t *testing.T) {
 	defer stop()
 	leader := c.Leader()
 	sets := map[string]bool{}
-	for r, q := range []client.RekeyRequest{
+	for r, q := range []types.RekeyRequest{
 		{Shares: 4, Threshold: 3, Keepers: []string{"keeper-2", "keeper-3", "keeper-4", "keeper-5"}},
 		{Shares: 3, Threshold: 2, Keepers: []string{"keeper-3", "keeper-1", "keeper-2"}},
 		{},
@@ -264,7 +265,7 @@ func TestRekeyLeavesNoLastPeer(t *testing.T) {
 	for _, g := range gates {
 		g.close(true)
 	}
-	if err := su.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	c.StopKeeper(0)
@@ -298,7 +299,7 @@ func TestRekeyLeavesNoLastPeer(t *testing.T) {
 
 // A peer that cannot get the new root key still serves with its old keys, reports the problem,
 // and keeps trying. For some time, no key that it uses is rotated.
-func TestRekeyWithoutKeepersForOnePeer(t *testing.T) {
+func TestSlowRekeyWithoutKeepersForOnePeer(t *testing.T) {
 	t.Parallel()
 	for name, leads := range map[string]int{"a follower": 0, "the leader": 2} {
 		t.Run(name, func(t *testing.T) {
@@ -334,7 +335,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 	done, stop := hammer(t, c)
 	defer stop()
 	cut(true)
-	if err := su.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "it says that it serves on", func() error {
@@ -381,7 +382,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 	// leads, it hands leadership to one with the keys.
 	lead()
 	cut(true)
-	if err := su.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "the wait is over", func() error {
@@ -399,7 +400,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 
 // An operator seals the cluster during a rekey. The rekey then has no effect, however far it
 // had come. Rotations wait for the rekey, and cancelling also ends it.
-func TestRekeyInterrupted(t *testing.T) {
+func TestSlowRekeyInterrupted(t *testing.T) {
 	t.Parallel()
 	var gates []*gate
 	c := nodetest.New(t, nodetest.Options{Configure: gated(t, 2, &gates)})
@@ -420,7 +421,7 @@ func TestRekeyInterrupted(t *testing.T) {
 		release := gates[1].hold() // the rekey has placed all shares but one
 		defer release()
 		outcome := make(chan error, 1)
-		go func() { outcome <- slow.Rekey(ctx, client.RekeyRequest{}) }()
+		go func() { outcome <- slow.Rekey(ctx, types.RekeyRequest{}) }()
 		nodetest.Eventually(t, "a rekey under way", func() error {
 			keys, err := su.Keys(ctx)
 			if err == nil && keys.Pending == nil {
@@ -451,13 +452,13 @@ func TestRekeyInterrupted(t *testing.T) {
 			return err
 		})
 	}
-	if err := slow.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := slow.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	settled(t, c, su)
 }
 
-func TestRekeyRefusals(t *testing.T) {
+func TestSlowRekeyRefusals(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Keepers: 4})
 	leader := c.Leader()
@@ -466,7 +467,7 @@ func TestRekeyRefusals(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused := func(name string, code secret.Code, reason, says string, q client.RekeyRequest) {
+	refused := func(name string, code secret.Code, reason, says string, q types.RekeyRequest) {
 		t.Helper()
 		err := su.Rekey(ctx, q)
 		var e *secret.Error
@@ -478,19 +479,19 @@ func TestRekeyRefusals(t *testing.T) {
 			t.Errorf("%s: something changed: %+v, %v", name, now, err)
 		}
 	}
-	refused("threshold above n", secret.CodeInvalid, "", "threshold of 5", client.RekeyRequest{Shares: 4, Threshold: 5})
-	refused("too many shares", secret.CodeInvalid, "", "256", client.RekeyRequest{Shares: 256, Threshold: 2})
-	refused("not the number of Keepers", secret.CodeInvalid, "", "as many Keepers", client.RekeyRequest{Shares: 3, Threshold: 2})
-	refused("threshold 1", secret.CodeInvalid, "", "threshold of 1", client.RekeyRequest{Threshold: 1})
-	refused("an unknown Keeper", secret.CodeInvalid, "", `"keeper-9"`, client.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}})
-	refused("a Keeper twice", secret.CodeInvalid, "", `"keeper-1" has two`, client.RekeyRequest{Keepers: []string{"keeper-1", "keeper-1", "keeper-2"}, Threshold: 2})
-	refused("a name too long", secret.CodeInvalid, "", "", client.RekeyRequest{Keepers: []string{strings.Repeat("k", 300)}})
-	refused("no id", secret.CodeInvalid, "", "id", client.RekeyRequest{ID: "abc"})
+	refused("threshold above n", secret.CodeInvalid, "", "threshold of 5", types.RekeyRequest{Shares: 4, Threshold: 5})
+	refused("too many shares", secret.CodeInvalid, "", "256", types.RekeyRequest{Shares: 256, Threshold: 2})
+	refused("not the number of Keepers", secret.CodeInvalid, "", "as many Keepers", types.RekeyRequest{Shares: 3, Threshold: 2})
+	refused("threshold 1", secret.CodeInvalid, "", "threshold of 1", types.RekeyRequest{Threshold: 1})
+	refused("an unknown Keeper", secret.CodeInvalid, "", `"keeper-9"`, types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}})
+	refused("a Keeper twice", secret.CodeInvalid, "", `"keeper-1" has two`, types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-1", "keeper-2"}, Threshold: 2})
+	refused("a name too long", secret.CodeInvalid, "", "", types.RekeyRequest{Keepers: []string{strings.Repeat("k", 300)}})
+	refused("no id", secret.CodeInvalid, "", "id", types.RekeyRequest{ID: "abc"})
 	c.StopKeeper(3)
-	refused("a Keeper down", secret.CodeConflict, "keepers_missing", "keeper-4 is unreachable", client.RekeyRequest{})
+	refused("a Keeper down", secret.CodeConflict, "keepers_missing", "keeper-4 is unreachable", types.RekeyRequest{})
 	for _, role := range []string{"admin", "operator", "recover", "restore"} {
 		cl := c.Client(nodetest.Role(role))
-		if err := cl.Rekey(ctx, client.RekeyRequest{}); secret.CodeOf(err) != secret.CodeDenied {
+		if err := cl.Rekey(ctx, types.RekeyRequest{}); secret.CodeOf(err) != secret.CodeDenied {
 			t.Error(role, err)
 		}
 		if _, err := cl.CancelRekey(ctx); secret.CodeOf(err) != secret.CodeDenied {
@@ -503,7 +504,7 @@ func TestRekeyRefusals(t *testing.T) {
 
 	// One peer does not know the new Keepers, and another one does not answer.
 	other := (leader + 1) % 3
-	three := client.RekeyRequest{Keepers: []string{"keeper-1", "keeper-2", "keeper-4"}}
+	three := types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-2", "keeper-4"}}
 	c.StartKeeper(3)
 	c.Stop(other)
 	name := fmt.Sprintf("nexus-%d", other+1)
@@ -532,7 +533,7 @@ func TestRekeyRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 	var e *secret.Error
-	if err := su.Rekey(ctx, client.RekeyRequest{Keepers: three.Keepers, Force: true}); !errors.As(err, &e) || e.Reason != "sealed_by_operator" {
+	if err := su.Rekey(ctx, types.RekeyRequest{Keepers: three.Keepers, Force: true}); !errors.As(err, &e) || e.Reason != "sealed_by_operator" {
 		t.Error("rekeyed while sealed: ", err)
 	}
 	if err := su.Unseal(ctx, ""); err != nil {
@@ -543,7 +544,7 @@ func TestRekeyRefusals(t *testing.T) {
 
 // After a recovery from one peer, a rekey moves the keys to the new incarnation. The previous
 // peers then get nothing from the Keepers, even if they had a majority.
-func TestRekeyAfterRecovery(t *testing.T) {
+func TestSlowRekeyAfterRecovery(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
@@ -579,7 +580,7 @@ func TestRekeyAfterRecovery(t *testing.T) {
 	c.Start(leader)
 	c.Ready()
 	alone := c.Client(nodetest.Role("superuser"), leader)
-	if err := alone.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := alone.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	settled(t, c, alone)
@@ -621,7 +622,7 @@ func TestRekeyAfterRecovery(t *testing.T) {
 // No peer has the new root key any more, and none can get it. The peers still serve with their
 // old keys, however long that takes. A leader must not seal itself, because no other peer could
 // take its place.
-func TestRekeyWithoutAnybodyAhead(t *testing.T) {
+func TestSlowRekeyWithoutAnybodyAhead(t *testing.T) {
 	t.Parallel()
 	var gates []*gate
 	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { gated(t, i, &gates)(i, cfg) }})
@@ -631,7 +632,7 @@ func TestRekeyWithoutAnybodyAhead(t *testing.T) {
 	for _, g := range gates[3:] { // three Keepers for each peer
 		g.close(true)
 	}
-	if err := su.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	if err := su.Seal(ctx, "nexus-1"); err != nil {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -60,7 +61,7 @@ func TestRestoreLive(t *testing.T) {
 	for i := range 20 {
 		put(t, super, fmt.Sprintf("a/%d", i), "first")
 	}
-	if _, err := super.PutPolicy(ctx, client.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a/"), Permissions: []string{"read"}}); err != nil {
+	if _, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a/"), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
 	then := shipped(t, c, a)
@@ -76,14 +77,14 @@ func TestRestoreLive(t *testing.T) {
 	}
 	shipped(t, c, a)
 
-	q := client.RestoreArchiveRequest{Index: then}
+	q := types.RestoreArchiveRequest{Index: then}
 	plan, err := super.RestoreArchive(ctx, q, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := client.RecordChanges{Appear: 1, Vanish: 1, Change: 10}
+	want := types.RecordChanges{Appear: 1, Vanish: 1, Change: 10}
 	if plan.Index != then || plan.Secrets != 20 || plan.Policies != 1 || plan.LiveSecrets != 20 || plan.SecretChanges != want ||
-		plan.PolicyChanges != (client.RecordChanges{Appear: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
+		plan.PolicyChanges != (types.RecordChanges{Appear: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
 		t.Fatalf("%+v", plan)
 	}
 	if v := get(t, super, "b"); v != "new" {
@@ -91,7 +92,7 @@ func TestRestoreLive(t *testing.T) {
 	}
 	wrong := []byte(plan.Code)
 	wrong[len(wrong)-1] ^= 1
-	if _, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: string(wrong)}, nil); reason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)}, nil); reason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
 		t.Fatalf("a wrong code: %v", err)
 	}
 	admin := c.Client(nodetest.Role("admin"))
@@ -108,7 +109,7 @@ func TestRestoreLive(t *testing.T) {
 		_, err := watch.Next(ctx)
 		watched <- err
 	}()
-	done, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	done, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 	if err != nil || done.RestoredAt <= plan.LiveIndex {
 		t.Fatalf("%+v, %v", done, err)
 	}
@@ -136,12 +137,12 @@ func TestRestoreLive(t *testing.T) {
 	if fmt.Sprintf("%x", data) != plan.DataHash {
 		t.Error("the data hash is not that of the archive")
 	}
-	again, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	again, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 	if err != nil || again.RestoredAt != done.RestoredAt {
 		t.Errorf("the same code again: %+v, %v", again, err)
 	}
 	put(t, super, "a/1", "third")
-	if _, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil || get(t, super, "a/1") != "third" {
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil || get(t, super, "a/1") != "third" {
 		t.Errorf("it was done again: %v", err)
 	}
 }
@@ -149,7 +150,7 @@ func TestRestoreLive(t *testing.T) {
 // A client lost the connection to the peer that does its restore, and asks another peer with
 // the same code. If the first peer has completed the restore, the second one says so. It must
 // not claim that nothing was changed.
-func TestRestoreLiveUnderOneCodeTwice(t *testing.T) {
+func TestSlowRestoreLiveUnderOneCodeTwice(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
@@ -158,14 +159,14 @@ func TestRestoreLiveUnderOneCodeTwice(t *testing.T) {
 	put(t, super, "a", "first")
 	then := shipped(t, c, archiveOf(t, dir))
 	put(t, super, "a", "second")
-	plan, err := c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+	plan, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
 	}
-	var first client.RestorePlan
-	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s client.RestoreLine) {
+	var first types.RestorePlan
+	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s types.RestoreLine) {
 		if first.RestoredAt == 0 && s.Step == "reading" {
-			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(client.RestoreLine) {}); err != nil {
+			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(types.RestoreLine) {}); err != nil {
 				t.Error(err)
 			}
 		}
@@ -179,7 +180,7 @@ func TestRestoreLiveUnderOneCodeTwice(t *testing.T) {
 }
 
 // While a restore waits for the list of the archive, objects under a new key arrive. It can read them.
-func TestRestorePlanDuringARotation(t *testing.T) {
+func TestSlowRestorePlanDuringARotation(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	server.Bucket(t, "plan")
@@ -205,7 +206,7 @@ func TestRestorePlanDuringARotation(t *testing.T) {
 	proxies[follower].Do(s3server.Rule{Method: "LIST", Times: 1, Before: func() { close(listing); <-held.Done() }})
 	planned := make(chan error, 1)
 	go func() {
-		_, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+		_, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 		planned <- err
 	}()
 	select {
@@ -223,7 +224,7 @@ func TestRestorePlanDuringARotation(t *testing.T) {
 }
 
 // A restore would seal a peer that lacks the new root key. So it is refused while that peer serves.
-func TestRestoreAfterAnUnfinishedRekey(t *testing.T) {
+func TestSlowRestoreAfterAnUnfinishedRekey(t *testing.T) {
 	t.Parallel()
 	var gates []*gate
 	dir, gating := t.TempDir(), gated(t, 2, &gates)
@@ -234,7 +235,7 @@ func TestRestoreAfterAnUnfinishedRekey(t *testing.T) {
 	super := c.Client(nodetest.Role("superuser"), 0)
 	put(t, super, "a", "first")
 	shipped(t, c, archiveOf(t, dir))
-	plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -242,10 +243,10 @@ func TestRestoreAfterAnUnfinishedRekey(t *testing.T) {
 	for _, g := range gates {
 		g.close(true)
 	}
-	if err := super.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := super.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	confirm := client.RestoreArchiveRequest{Confirm: plan.Code}
+	confirm := types.RestoreArchiveRequest{Confirm: plan.Code}
 	if _, err := super.RestoreArchive(ctx, confirm, nil); reason(err) != "rekey_unfinished" {
 		t.Fatal(err)
 	}

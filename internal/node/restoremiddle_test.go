@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -47,8 +48,8 @@ func (p *pairs) write(cl *client.Client) {
 		default:
 		}
 		v := fmt.Sprint(n)
-		answer, err := cl.Transact(ctx, client.Operation{Op: "put", Path: "pair/x", Values: secret.Values{"value": secret.Text(v)}},
-			client.Operation{Op: "put", Path: "pair/y", Values: secret.Values{"value": secret.Text(v)}})
+		answer, err := cl.Transact(ctx, types.Operation{Op: "put", Path: "pair/x", Values: secret.Values{"value": secret.Text(v)}},
+			types.Operation{Op: "put", Path: "pair/y", Values: secret.Values{"value": secret.Text(v)}})
 		if err != nil {
 			p.t.Errorf("a write under a restore: %v", err)
 			return
@@ -126,10 +127,10 @@ func large(t *testing.T, cl *client.Client, value string) {
 
 // under runs the restore of a plan at a peer. In the middle of staging, it pauses the restore
 // and runs between.
-func under(t *testing.T, n *node.Node, code string, between func()) (client.RestorePlan, error) {
+func under(t *testing.T, n *node.Node, code string, between func()) (types.RestorePlan, error) {
 	t.Helper()
 	once := false
-	return n.RestoreLive(ctx, code, func(s client.RestoreLine) {
+	return n.RestoreLive(ctx, code, func(s types.RestoreLine) {
 		if !once && s.Step == "staging" && s.Done >= s.Total/2 {
 			once = true
 			between()
@@ -143,7 +144,7 @@ func under(t *testing.T, n *node.Node, code string, between func()) (client.Rest
 // The restore continues. No read or write fails, and all of them see the restore at the same
 // index. Every peer has the same state, even one that joins later. The archive can restore the
 // states before the restore, in its middle, and after it.
-func TestRestoreLiveUnderLoad(t *testing.T) {
+func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
@@ -167,7 +168,7 @@ func TestRestoreLiveUnderLoad(t *testing.T) {
 	}
 	leader := c.Leader()
 	driver, restarts := (leader+1)%3, (leader+2)%3
-	plan, err := c.Node(driver).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+	plan, err := c.Node(driver).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil || plan.DataHash != hex.EncodeToString(data[:]) {
 		t.Fatalf("%+v, %v", plan, err)
 	}
@@ -235,11 +236,11 @@ func TestRestoreLiveUnderLoad(t *testing.T) {
 		}
 	}
 	// Then go forward again, to the state that the restore replaced.
-	forward, err := c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: done.RestoredAt - 1})
+	forward, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: done.RestoredAt - 1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Node(0).RestoreLive(ctx, forward.Code, func(client.RestoreLine) {}); err != nil {
+	if _, err := c.Node(0).RestoreLive(ctx, forward.Code, func(types.RestoreLine) {}); err != nil {
 		t.Fatal(err)
 	}
 	if v := get(t, super, "large/3"); !strings.HasPrefix(v, "later ") {
@@ -250,13 +251,13 @@ func TestRestoreLiveUnderLoad(t *testing.T) {
 // Between the archived state and its restore, keys are rotated twice, all records are
 // re-encrypted, and the root key is replaced. All peers can decrypt the restored records, which
 // are then under the newest keys. Rotations during the staging do not disturb the restore.
-func TestRestoreLiveAfterRotations(t *testing.T) {
+func TestLongRestoreLiveAfterRotations(t *testing.T) {
 	t.Parallel()
 	c, a, super := archiving(t)
 	large(t, super, "archived ")
 	then := shipped(t, c, a)
 	large(t, super, "later ")
-	limited := client.Quota{Path: "large", MaxSecrets: records}
+	limited := types.Quota{Path: "large", MaxSecrets: records}
 	if _, err := super.PutQuota(ctx, limited); err != nil {
 		t.Fatal(err)
 	}
@@ -266,7 +267,7 @@ func TestRestoreLiveAfterRotations(t *testing.T) {
 	rotate(t, super, "data")
 	nodetest.Eventually(t, "no key is retired", func() error { return noneRetired(super) })
 	shipped(t, c, a)
-	plan, err := c.Node(1).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+	plan, err := c.Node(1).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -316,7 +317,7 @@ func TestRestoreLiveAfterRotations(t *testing.T) {
 
 func rekey(t *testing.T, c *nodetest.Cluster, super *client.Client) {
 	t.Helper()
-	if err := super.Rekey(ctx, client.RekeyRequest{}); err != nil {
+	if err := super.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	settled(t, c, super)
@@ -337,7 +338,7 @@ func noneRetired(super *client.Client) error {
 
 // Events that end a restore in the middle, or keep it from starting. Each is reported
 // correctly, and leaves nothing changed and nothing staged.
-func TestRestoreLiveRefuses(t *testing.T) {
+func TestSlowRestoreLiveRefuses(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
@@ -358,9 +359,9 @@ func TestRestoreLiveRefuses(t *testing.T) {
 	then := shipped(t, c, a)
 	put(t, super, "large/0", "later")
 	shipped(t, c, a)
-	plan := func() client.RestorePlan {
+	plan := func() types.RestorePlan {
 		t.Helper()
-		p, err := c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+		p, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -386,13 +387,13 @@ func TestRestoreLiveRefuses(t *testing.T) {
 			t.Errorf("%s: %v (%s, %s)", what, err, secret.CodeOf(err), reason(err))
 		}
 	}
-	_, err := c.Node(2).PlanRestore(ctx, client.RestoreArchiveRequest{})
+	_, err := c.Node(2).PlanRestore(ctx, types.RestoreArchiveRequest{})
 	want("no archive", err, secret.CodeConflict, "no_archive")
-	_, err = c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then + 1<<20})
+	_, err = c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then + 1<<20})
 	want("an index that is not there", err, secret.CodeConflict, "archive_gap")
-	_, err = c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Incarnation: 77})
+	_, err = c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Incarnation: 77})
 	want("an incarnation that is not there", err, secret.CodeConflict, "archive_nothing")
-	_, err = c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Time: time.Now().Add(-time.Hour)})
+	_, err = c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Time: time.Now().Add(-time.Hour)})
 	want("a time before the archive", err, secret.CodeConflict, "archive_nothing")
 	for _, code := range []string{"x", "1-2-zz", "0-1-00", "1-1"} {
 		_, err = c.Node(0).RestoreLive(ctx, code, nil)
@@ -401,7 +402,7 @@ func TestRestoreLiveRefuses(t *testing.T) {
 	// Another restore takes its place in the middle.
 	p := plan()
 	_, err = under(t, c.Node(0), p.Code, func() {
-		_, err := c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{})
+		_, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{})
 		want("two at one peer", err, secret.CodeConflict, "restore_running")
 		if err := c.Node(1).Stage(ctx, 2); err != nil {
 			t.Error(err)
@@ -425,7 +426,7 @@ func TestRestoreLiveRefuses(t *testing.T) {
 	unchanged("superseded")
 	// The caller leaves.
 	leaving, leave := context.WithCancel(ctx)
-	_, err = c.Node(0).RestoreLive(leaving, p.Code, func(s client.RestoreLine) {
+	_, err = c.Node(0).RestoreLive(leaving, p.Code, func(s types.RestoreLine) {
 		if s.Step == "staging" && s.Done > 0 {
 			leave()
 		}
@@ -439,32 +440,32 @@ func TestRestoreLiveRefuses(t *testing.T) {
 		}
 	})
 	want("sealed in the middle", err, secret.CodeSealed, "")
-	_, err = c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{})
+	_, err = c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{})
 	want("sealed", err, secret.CodeSealed, "")
 	if err := super.Unseal(ctx, ""); err != nil {
 		t.Fatal(err)
 	}
 	c.Ready()
 	unchanged("sealed")
-	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(client.RestoreLine) {})
+	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(types.RestoreLine) {})
 	want("a plan from before the seal", err, secret.CodeConflict, "plan_outdated")
 	// The state reaches its limit.
 	limit := uint64(1 << 20)
-	settings, err := super.PutSettings(ctx, client.SettingsRequest{StateLimitBytes: &limit})
+	settings, err := super.PutSettings(ctx, types.SettingsRequest{StateLimitBytes: &limit})
 	if err != nil {
 		t.Fatal(settings, err)
 	}
-	_, err = c.Node(0).PlanRestore(ctx, client.RestoreArchiveRequest{Index: then})
+	_, err = c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	want("over the limit", err, secret.CodeFull, "")
 	limit = 1 << 30
-	if _, err := super.PutSettings(ctx, client.SettingsRequest{StateLimitBytes: &limit}); err != nil {
+	if _, err := super.PutSettings(ctx, types.SettingsRequest{StateLimitBytes: &limit}); err != nil {
 		t.Fatal(err)
 	}
 	// Damage is found before the restore begins, even if it occurs between the plan and the
 	// restore.
 	p = plan()
 	damage(t, a, dir, then)
-	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(client.RestoreLine) {})
+	_, err = c.Node(0).RestoreLive(ctx, p.Code, func(types.RestoreLine) {})
 	want("damaged", err, secret.CodeConflict, "archive_damaged")
 	unchanged("damaged")
 }

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -31,7 +31,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 	put(t, super, "a/revoked", "leaked")
 	must(super.Delete(ctx, "a/revoked"))
-	must(super.PutPolicy(ctx, client.Policy{Name: "revoked", Path: prefix("a/"), Permissions: []string{"read"},
+	must(super.PutPolicy(ctx, types.Policy{Name: "revoked", Path: prefix("a/"), Permissions: []string{"read"},
 		SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a")}))
 	then := saveIndex(t, super)
 	for _, path := range []string{"a/purged", "a/purged-too", "a/revoked"} {
@@ -41,31 +41,31 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		put(t, super, path, "new")
 	}
 	must(super.DeletePolicy(ctx, "revoked"))
-	restore := func(only *client.Selection, code string) (client.RestorePlan, error) {
-		return super.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: then, Only: only, Confirm: code}, nil)
+	restore := func(only *types.Selection, code string) (types.RestorePlan, error) {
+		return super.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: then, Only: only, Confirm: code}, nil)
 	}
 
 	all, err := restore(nil, "")
-	want := client.RecordNames{Appear: []string{"a/purged", "a/purged-too", "a/revoked"}, Vanish: []string{"a/new"},
+	want := types.RecordNames{Appear: []string{"a/purged", "a/purged-too", "a/revoked"}, Vanish: []string{"a/new"},
 		Change: []string{"a/changed", "b/changed"}}
 	if err != nil || !reflect.DeepEqual(all.SecretNames, want) ||
-		!reflect.DeepEqual(all.PolicyNames, client.RecordNames{Appear: []string{"revoked"}}) {
+		!reflect.DeepEqual(all.PolicyNames, types.RecordNames{Appear: []string{"revoked"}}) {
 		t.Fatalf("%+v, %v", all, err)
 	}
 
-	one, below := &client.Selection{Path: "a/purged"}, &client.Selection{Prefix: "a/"}
+	one, below := &types.Selection{Path: "a/purged"}, &types.Selection{Prefix: "a/"}
 	plan, err := restore(one, "")
-	if err != nil || !reflect.DeepEqual(plan.SecretNames, client.RecordNames{Appear: []string{"a/purged"}}) {
+	if err != nil || !reflect.DeepEqual(plan.SecretNames, types.RecordNames{Appear: []string{"a/purged"}}) {
 		t.Fatalf("%+v, %v", plan, err)
 	}
-	for _, other := range []*client.Selection{nil, below} {
+	for _, other := range []*types.Selection{nil, below} {
 		if _, err := restore(other, plan.Code); reason(err) != "plan_outdated" {
 			t.Fatalf("the code for one secret confirmed %+v: %v", other, err)
 		}
 	}
 	must(restore(one, plan.Code))
 	plan, err = restore(below, "")
-	want = client.RecordNames{Appear: []string{"a/purged-too"}, Change: []string{"a/changed"}}
+	want = types.RecordNames{Appear: []string{"a/purged-too"}, Change: []string{"a/changed"}}
 	if err != nil || !reflect.DeepEqual(plan.SecretNames, want) || plan.Unchanged != 2 || plan.Deleted != 1 {
 		t.Fatalf("%+v, %v", plan, err)
 	}
@@ -105,13 +105,13 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		t.Errorf("a deleted policy is back: %v", err)
 	}
 
-	for only, code := range map[client.Selection]secret.Code{{}: secret.CodeInvalid,
+	for only, code := range map[types.Selection]secret.Code{{}: secret.CodeInvalid,
 		{Path: "a/same", Prefix: "a/"}: secret.CodeInvalid, {Path: "a/"}: secret.CodeNotFound} {
 		if _, err := restore(&only, ""); secret.CodeOf(err) != code {
 			t.Errorf("%+v: %v", only, err)
 		}
 	}
-	q := client.RestoreArchiveRequest{Index: then, Only: one}
+	q := types.RestoreArchiveRequest{Index: then, Only: one}
 	if _, err := c.Client(nodetest.Role("admin")).RestoreArchive(ctx, q, nil); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("an admin: %v", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
@@ -22,7 +23,7 @@ func rotate(t *testing.T, cl *client.Client, purposes ...string) {
 }
 
 // keysOf returns the statuses of the keys for a purpose, newest first.
-func keysOf(t *testing.T, cl *client.Client, purpose string) (list []string, answer client.KeysAnswer) {
+func keysOf(t *testing.T, cl *client.Client, purpose string) (list []string, answer types.KeysAnswer) {
 	t.Helper()
 	answer, err := cl.Keys(ctx)
 	if err != nil {
@@ -51,7 +52,7 @@ func archived(t *testing.T, cl *client.Client, rotations int) {
 
 // Rotations under load, each followed by the loss of the leader during the re-encryption. No
 // request fails and no record is damaged. In the end, all records are under the newest key.
-func TestInvariant10RotationUnderLoad(t *testing.T) {
+func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
@@ -77,7 +78,7 @@ func TestInvariant10RotationUnderLoad(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 3 {
-		if _, err := su.PutPolicy(ctx, client.Policy{Name: fmt.Sprint("p", i), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
+		if _, err := su.PutPolicy(ctx, types.Policy{Name: fmt.Sprint("p", i), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
 			Path: secret.Pattern{Kind: secret.Prefix, Text: "kept/"}, Permissions: []string{"read"}}); err != nil {
 			t.Fatal(err)
 		}
@@ -86,7 +87,7 @@ func TestInvariant10RotationUnderLoad(t *testing.T) {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := su.Wire(ctx, client.WireEncrypt, "", map[string][]byte{"plaintext": []byte("outside")}, &outside); err != nil {
+	if err := su.Wire(ctx, types.WireEncrypt, "", map[string][]byte{"plaintext": []byte("outside")}, &outside); err != nil {
 		t.Fatal(err)
 	}
 
@@ -118,7 +119,7 @@ func TestInvariant10RotationUnderLoad(t *testing.T) {
 					t.Errorf("get kept/%d: %v %v", i, got, err)
 					return
 				}
-				if _, err := writer.PutPolicy(ctx, client.Policy{Name: fmt.Sprint("load", w), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
+				if _, err := writer.PutPolicy(ctx, types.Policy{Name: fmt.Sprint("load", w), SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/app"},
 					Path: secret.Pattern{Kind: secret.Prefix, Text: path}, Permissions: []string{"read"}}); err != nil {
 					t.Errorf("put policy: %v", err)
 					return
@@ -191,7 +192,7 @@ func TestInvariant10RotationUnderLoad(t *testing.T) {
 		var inside struct {
 			Plaintext []byte `json:"plaintext"`
 		}
-		if err := cl.Wire(ctx, client.WireDecrypt, "", map[string]any{"version": 1, "nonce": outside.Nonce, "ciphertext": outside.Ciphertext}, &inside); err != nil || string(inside.Plaintext) != "outside" {
+		if err := cl.Wire(ctx, types.WireDecrypt, "", map[string]any{"version": 1, "nonce": outside.Nonce, "ciphertext": outside.Ciphertext}, &inside); err != nil || string(inside.Plaintext) != "outside" {
 			t.Fatal("an old output of the cipher: ", err)
 		}
 		unharmed(i)
@@ -200,7 +201,7 @@ func TestInvariant10RotationUnderLoad(t *testing.T) {
 
 // A peer that was sealed during a rotation, and one that was down, use the new keys when they
 // return.
-func TestRotationWhileAPeerIsAway(t *testing.T) {
+func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 1 << 20 }})
 	su := c.Client(nodetest.Role("superuser"))
@@ -227,7 +228,7 @@ func TestRotationWhileAPeerIsAway(t *testing.T) {
 	}
 }
 
-func TestRotationRefusals(t *testing.T) {
+func TestSlowRotationRefusals(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
@@ -270,7 +271,7 @@ func TestRotationCoversCustomMetadata(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
 	su := c.Client(nodetest.Role("superuser"))
-	request := client.MetadataRequest{Path: "a", Custom: map[string]*string{"owner": new("team")}}
+	request := types.MetadataRequest{Path: "a", Custom: map[string]*string{"owner": new("team")}}
 	if _, err := su.PutMetadata(ctx, request); err != nil {
 		t.Fatal(err)
 	}

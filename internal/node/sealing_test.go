@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -62,7 +63,7 @@ func TestSealOutlastsRestarts(t *testing.T) {
 		})
 		refusedSealed(t, each[i])
 	}
-	share := client.RestoreRequest{Index: 1, Share: make([]byte, 32)}
+	share := types.RestoreRequest{Index: 1, Share: make([]byte, 32)}
 	if _, err := c.Client(nodetest.Role("restore")).Restore(ctx, share); reason(err) != "operator_sealed" {
 		t.Error("a recovery share at a sealed cluster:", err)
 	}

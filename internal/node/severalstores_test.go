@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/node"
@@ -90,7 +91,7 @@ var ways = map[string]struct {
 
 // With one of three stores out of order, all that a cluster does with its archive goes on. The
 // status names the store. Afterwards it gets what it lacks.
-func TestSeveralStores(t *testing.T) {
+func TestSlowSeveralStores(t *testing.T) {
 	t.Parallel()
 	for name, way := range ways {
 		t.Run(name, func(t *testing.T) {
@@ -124,9 +125,9 @@ func TestSeveralStores(t *testing.T) {
 			saved(t, super, 1)
 			fillAudit(t, c, 1)
 			auditShipped(t, c, a, 1)
-			plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: then}, nil)
+			plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: then}, nil)
 			if err == nil {
-				_, err = super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+				_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 			}
 			if v := get(t, super, "a"); err != nil || v != "first" {
 				t.Fatalf("%s, %v", v, err)
@@ -146,7 +147,7 @@ func TestSeveralStores(t *testing.T) {
 			if v := get(t, super, "a"); v != "first" {
 				t.Fatal(v)
 			}
-			if _, err := super.PutSettings(ctx, client.SettingsRequest{KeepMinimum: ptr(uint32(1))}); err != nil {
+			if _, err := super.PutSettings(ctx, types.SettingsRequest{KeepMinimum: ptr(uint32(1))}); err != nil {
 				t.Fatal(err)
 			}
 			saved(t, super, 2)
@@ -197,9 +198,9 @@ func lags(t *testing.T, c *nodetest.Cluster, cl *client.Client, store string, wa
 		}
 		shown, alarm := false, false
 		for _, p := range st.Peers {
-			alarm = alarm || slices.ContainsFunc(p.Alarms, func(a client.Alarm) bool { return a.Kind == backup.AlarmStore && strings.Contains(a.Detail, store) })
+			alarm = alarm || slices.ContainsFunc(p.Alarms, func(a types.Alarm) bool { return a.Kind == backup.AlarmStore && strings.Contains(a.Detail, store) })
 			if p.Archive != nil {
-				shown = shown || slices.ContainsFunc(p.Archive.Stores, func(s client.ArchiveStore) bool { return s.Name == store && !s.Since.IsZero() })
+				shown = shown || slices.ContainsFunc(p.Archive.Stores, func(s types.ArchiveStore) bool { return s.Name == store && !s.Since.IsZero() })
 			}
 		}
 		metric := scrape(t, c, c.Leader())[fmt.Sprintf("spike_archive_store_lags{store=%q}", store)]

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/audit"
@@ -32,18 +32,18 @@ const (
 )
 
 // Health returns the state of this peer, from memory.
-func (n *Node) Health() client.Health {
+func (n *Node) Health() types.Health {
 	status := n.cluster.Status()
 	view := n.replica.View()
 	removed := status.State == cluster.Removed
 	draining, _ := n.Draining()
-	return client.Health{Peer: n.cfg.ID, Removed: removed, Draining: draining, Formed: status.Formed, Current: n.replica.Current(), Initialised: view.Seal().Committed != nil,
+	return types.Health{Peer: n.cfg.ID, Removed: removed, Draining: draining, Formed: status.Formed, Current: n.replica.Current(), Initialised: view.Seal().Committed != nil,
 		Sealed: n.store.Sealed() || removed, Leader: status.State == cluster.Leads, LeaderKnown: status.Leader != "", Version: version.Release}
 }
 
 // Status returns the status of all peers and Keepers. A peer that does not answer within a
 // second is shown as unreachable.
-func (n *Node) Status(ctx context.Context) client.Status {
+func (n *Node) Status(ctx context.Context) types.Status {
 	asked := ctx
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
@@ -58,9 +58,9 @@ func (n *Node) Status(ctx context.Context) client.Status {
 	view := n.replica.View()
 	st := replica.SealState(view)
 	size, limit := view.Size()
-	out := client.Status{AskedPeer: n.cfg.ID, Outdated: outdated != nil, Incarnation: status.Incarnation, Leader: status.Leader, Term: status.Term, Level: view.Level(),
+	out := types.Status{AskedPeer: n.cfg.ID, Outdated: outdated != nil, Incarnation: status.Incarnation, Leader: status.Leader, Term: status.Term, Level: view.Level(),
 		Initialised: st.Committed != nil, Sealed: st.Sealed, Secrets: view.SecretCount(), Policies: view.PolicyCount(),
-		StateBytes: size, StateLimit: limit, Quotas: len(view.Quotas()), FullestQuota: view.FullestQuota(), Keepers: []client.KeeperStatus{}}
+		StateBytes: size, StateLimit: limit, Quotas: len(view.Quotas()), FullestQuota: view.FullestQuota(), Keepers: []types.KeeperStatus{}}
 	if status.Formed {
 		out.ClusterID = hex.EncodeToString(status.ClusterID[:])
 	}
@@ -70,7 +70,7 @@ func (n *Node) Status(ctx context.Context) client.Status {
 	var wait sync.WaitGroup
 	wait.Go(func() { out.Peers = n.askPeers(status.Members) })
 	wait.Go(func() { out.Keepers, out.Alarms = n.custody.KeeperStatus(asked) })
-	var lost []client.Alarm
+	var lost []types.Alarm
 	if st.Committed == nil && (status.Formed || !n.cfg.RestoreLatest) { // otherwise it restores the archive
 		wait.Go(func() { lost = n.backup.OthersAlarm() })
 	}
@@ -104,8 +104,8 @@ func (n *Node) Status(ctx context.Context) client.Status {
 
 // behind corrects the lag of the other peers by the leader's commit index. A peer that does not
 // hear the leader does not know its own lag.
-func behind(s client.Status) {
-	at := slices.IndexFunc(s.Peers, func(p client.PeerStatus) bool { return p.ID == s.Leader && p.Reachable })
+func behind(s types.Status) {
+	at := slices.IndexFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.Leader && p.Reachable })
 	if at < 0 {
 		return
 	}
@@ -119,8 +119,8 @@ func behind(s client.Status) {
 
 // askPeers asks these members for their status, all at once. Address and vote come from the
 // membership, not from the answers.
-func (n *Node) askPeers(members []cluster.Member) []client.PeerStatus {
-	list := make([]client.PeerStatus, len(members))
+func (n *Node) askPeers(members []cluster.Member) []types.PeerStatus {
+	list := make([]types.PeerStatus, len(members))
 	var wait sync.WaitGroup
 	for i, m := range members {
 		wait.Go(func() {
@@ -133,16 +133,16 @@ func (n *Node) askPeers(members []cluster.Member) []client.PeerStatus {
 }
 
 // askPeer asks one peer for its status. If the peer does not answer, the result says only that.
-func (n *Node) askPeer(id string) client.PeerStatus {
+func (n *Node) askPeer(id string) types.PeerStatus {
 	if id == n.cfg.ID {
 		return n.ownStatus()
 	}
 	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
 	defer cancel()
 	raw, err := n.cluster.Call(ctx, id, callStatus, nil)
-	var p client.PeerStatus
+	var p types.PeerStatus
 	if err != nil || json.Unmarshal(raw, &p) != nil {
-		return client.PeerStatus{ID: id, State: "unreachable", Sealed: true}
+		return types.PeerStatus{ID: id, State: "unreachable", Sealed: true}
 	}
 	return p
 }
@@ -155,7 +155,7 @@ func (n *Node) answerStatus(context.Context, string, []byte) ([]byte, error) {
 	return json.Marshal(status)
 }
 
-func (n *Node) ownStatus() client.PeerStatus {
+func (n *Node) ownStatus() types.PeerStatus {
 	status := n.cluster.Status()
 	view := n.replica.View()
 	data, all := view.Hashes()
@@ -172,24 +172,24 @@ func (n *Node) ownStatus() client.PeerStatus {
 	if set, ok := n.seal.ShareSetInUse(); ok {
 		inUse = hex.EncodeToString(set[:])
 	}
-	var alarms []client.Alarm
+	var alarms []types.Alarm
 	for _, a := range status.Alarms {
-		alarms = append(alarms, client.Alarm{Kind: string(a.Kind), Detail: a.Detail, Since: a.Since})
+		alarms = append(alarms, types.Alarm{Kind: string(a.Kind), Detail: a.Detail, Since: a.Since})
 	}
 	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms(), n.clock.Alarms(), n.custody.Alarms(),
 		n.memoryAlarms())
 	if since, err := seal.MemoryFault(); err != nil {
-		alarms = append(alarms, client.Alarm{Kind: alarmMemory, Since: since,
+		alarms = append(alarms, types.Alarm{Kind: alarmMemory, Since: since,
 			Detail: "the system refuses to lock memory, so that keys could reach swap: raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer"})
 	}
 	if n.unsafeIdentity() {
-		alarms = append(alarms, client.Alarm{Kind: alarmAuthority,
+		alarms = append(alarms, types.Alarm{Kind: alarmAuthority,
 			Detail: "this peer has its identity from the authority of a development cluster, which gives every program the identity that it asks for: use SPIRE, or start development clusters with --development"})
 	}
 	if err := n.source.Check(n.now()); err != nil {
-		alarms = append(alarms, client.Alarm{Kind: alarmIdentity, Detail: err.Error()})
+		alarms = append(alarms, types.Alarm{Kind: alarmIdentity, Detail: err.Error()})
 	}
-	return client.PeerStatus{ID: n.cfg.ID, Alarms: alarms, Reachable: true, State: string(status.State), Sealed: n.store.Sealed(), Draining: draining, Reason: reason,
+	return types.PeerStatus{ID: n.cfg.ID, Alarms: alarms, Reachable: true, State: string(status.State), Sealed: n.store.Sealed(), Draining: draining, Reason: reason,
 		Term: status.Term, CommitIndex: status.CommitCommand, AppliedIndex: view.Index(), Lag: status.Lag, LastContact: max(status.LastContact.Seconds(), -1), LastTerm: status.LastTerm, LastIndex: status.LastIndex,
 		DataHash: hex.EncodeToString(data[:]), StateHash: hex.EncodeToString(all[:]),
 		AuditFailed: auditErr != nil,
@@ -253,12 +253,12 @@ func (s standing) Roster() keeper.Roster {
 	return r
 }
 
-func holderOf(p client.PeerStatus) keymanager.Holder {
+func holderOf(p types.PeerStatus) keymanager.Holder {
 	return keymanager.Holder{ID: p.ID, Silent: !p.Reachable, Forms: p.State == string(cluster.Forming), Votes: p.Voter, Serves: p.Reachable && !p.Sealed, ShareSet: p.ShareSet, Keepers: p.Keepers}
 }
 
 // leaderArchive returns the state of the archive at the leader.
-func (n *Node) leaderArchive() (string, *client.ArchiveStatus) {
+func (n *Node) leaderArchive() (string, *types.ArchiveStatus) {
 	leader := n.cluster.Status().Leader
 	if leader == "" {
 		return "", nil

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -14,17 +15,17 @@ import (
 
 // Transfers between accounts through all peers, while the leader stops. The sum never changes,
 // and each acknowledged transfer is included once.
-func TestTransactionsAreAtomic(t *testing.T) {
+func TestSlowTransactionsAreAtomic(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
 	const accounts, start, workers, each = 4, 1000, 6, 15
 	path := func(i int) string { return fmt.Sprintf("bank/%d", i) }
 	balance := func(n int) secret.Values { return secret.Values{"balance": secret.Text(strconv.Itoa(n))} }
-	var open []client.Operation
+	var open []types.Operation
 	none := secret.Version(0)
 	for i := range accounts {
-		open = append(open, client.Operation{Op: "put", Path: path(i), Values: balance(start), ExpectedVersion: &none})
+		open = append(open, types.Operation{Op: "put", Path: path(i), Values: balance(start), ExpectedVersion: &none})
 	}
 	if _, err := su.Transact(ctx, open...); err != nil {
 		t.Fatal(err)
@@ -58,8 +59,8 @@ func TestTransactionsAreAtomic(t *testing.T) {
 					return
 				}
 				_, err = cl.Transact(ctx,
-					client.Operation{Op: "put", Path: path(from), Values: balance(a - 1), ExpectedVersion: &versionA},
-					client.Operation{Op: "put", Path: path(to), Values: balance(b + 1), ExpectedVersion: &versionB})
+					types.Operation{Op: "put", Path: path(from), Values: balance(a - 1), ExpectedVersion: &versionA},
+					types.Operation{Op: "put", Path: path(to), Values: balance(b + 1), ExpectedVersion: &versionB})
 				switch secret.CodeOf(err) {
 				case "":
 					k++

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -29,7 +29,7 @@ func TestConnectionsEndWithTheirAuthority(t *testing.T) {
 	}
 	open := map[string]*tls.Conn{}
 	for name, port := range map[string]struct{ address, protocol, request string }{
-		"API":    {strings.TrimPrefix(c.Address(0), "https://"), "http/1.1", "GET " + client.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n"},
+		"API":    {strings.TrimPrefix(c.Address(0), "https://"), "http/1.1", "GET " + types.RouteHealth + " HTTP/1.1\r\nHost: x\r\n\r\n"},
 		"Keeper": {c.KeeperAddress(0), "http/1.1", "GET / HTTP/1.1\r\nHost: x\r\n\r\n"},
 		"peer":   {c.PeerAddress(0), "h2", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"},
 	} {
@@ -56,7 +56,7 @@ func TestConnectionsEndWithTheirAuthority(t *testing.T) {
 		}
 	}
 	// The cluster goes on with its new identities.
-	if _, err := c.Client(nodetest.Role("superuser")).List(t.Context(), client.ListRequest{}); err != nil {
+	if _, err := c.Client(nodetest.Role("superuser")).List(t.Context(), types.ListRequest{}); err != nil {
 		t.Error(err)
 	}
 }

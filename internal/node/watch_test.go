@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
@@ -21,7 +22,7 @@ func TestInvariant7RevocationEndsWatches(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	const app = "/workload/web"
-	policy := client.Policy{Name: "web", SPIFFEID: exact("spiffe://" + nodetest.Domain + app), Path: prefix("web"), Permissions: []string{"read", "list"}}
+	policy := types.Policy{Name: "web", SPIFFEID: exact("spiffe://" + nodetest.Domain + app), Path: prefix("web"), Permissions: []string{"read", "list"}}
 	var su, watchers [3]*client.Client
 	for i := range watchers {
 		su[i], watchers[i] = c.Client(nodetest.Role("superuser"), i), c.Client(app, i)
@@ -33,7 +34,7 @@ func TestInvariant7RevocationEndsWatches(t *testing.T) {
 		from := put(t, su[0], "web/db", "before").Index
 		type result struct {
 			peer   int
-			events []client.Event
+			events []types.Event
 			err    error
 		}
 		results := make(chan result)
@@ -73,7 +74,7 @@ func TestInvariant7RevocationEndsWatches(t *testing.T) {
 
 // Every peer reports the same events. A client that knows all peers receives each change once
 // and in order, while the peers stop and start.
-func TestWatchOverRestarts(t *testing.T) {
+func TestSlowWatchOverRestarts(t *testing.T) {
 	t.Parallel()
 	c := nodetest.Booted(t, nodetest.Options{})
 	su := c.Client(nodetest.Role("superuser"))
@@ -128,11 +129,11 @@ func TestWatchOverRestarts(t *testing.T) {
 	<-done
 	hear(int(written.Load()))
 	// All peers that still have these changes report the same.
-	var told [][]client.Event
+	var told [][]types.Event
 	at := w.Index() - 20
 	for i := range 3 {
 		w, err := c.Client(nodetest.Role("superuser"), i).Watch(ctx, client.WatchOptions{Prefix: "feed/", After: at})
-		var events []client.Event
+		var events []types.Event
 		if err == nil {
 			events, err = w.Next(ctx)
 		}
@@ -175,13 +176,13 @@ func TestWatchEndsWithThePeer(t *testing.T) {
 		}
 		requests := make(chan error, 1)
 		go func() {
-			body, _ := json.Marshal(client.WatchRequest{Path: "quiet", WaitSeconds: 20})
+			body, _ := json.Marshal(types.WatchRequest{Path: "quiet", WaitSeconds: 20})
 			hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.Source(nodetest.Role("operator")).Client(nodetest.Anyone)}}
 			defer hc.CloseIdleConnections()
-			response, err := hc.Post(c.Address(i)+client.RouteSecretWatch, "application/json", bytes.NewReader(body))
+			response, err := hc.Post(c.Address(i)+types.RouteSecretWatch, "application/json", bytes.NewReader(body))
 			if err == nil {
 				defer response.Body.Close()
-				var failure client.Failure
+				var failure types.Failure
 				raw, _ := io.ReadAll(response.Body)
 				json.Unmarshal(raw, &failure)
 				if response.StatusCode != http.StatusServiceUnavailable || failure.Reason != "draining" {

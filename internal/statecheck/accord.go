@@ -24,7 +24,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
 	"github.com/spike-ha/spike-ha/internal/wait"
@@ -202,7 +202,7 @@ func (a *Accord) compare(id string, p point) {
 }
 
 // Alarms returns the alarm while a state differs.
-func (a *Accord) Alarms() []client.Alarm {
+func (a *Accord) Alarms() []types.Alarm {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.apart) == 0 {
@@ -219,6 +219,6 @@ func (a *Accord) Alarms() []client.Alarm {
 	if len(a.same) > 0 {
 		equal = strings.Join(slices.Sorted(maps.Keys(a.same)), ", ")
 	}
-	return []client.Alarm{{Kind: Alarm, Since: first.since, Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which %s shares. The data of a peer was changed, and it may serve what was revoked. "+
+	return []types.Alarm{{Kind: Alarm, Since: first.since, Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which %s shares. The data of a peer was changed, and it may serve what was revoked. "+
 		"Stop the peer that is alone with its state, keep its data, and take it in again: docs/monitoring.md, 'SpikeStateDiffers'", first.index, strings.Join(ids, ", "), equal)}}
 }

@@ -197,7 +197,7 @@ func TestListPages(t *testing.T) {
 
 // A list that no literal narrows looks at every name. It finds the only one that the caller may
 // list, and gives up when its time is over.
-func TestLongList(t *testing.T) {
+func TestListOfManyNames(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	const names = 5000
@@ -243,7 +243,7 @@ func TestLongList(t *testing.T) {
 }
 
 // A list and a batch have 1000 entries by default. Neither goes on after a seal.
-func TestLongAnswersComeInParts(t *testing.T) {
+func TestListsComeInParts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)

@@ -143,7 +143,7 @@ func slow(context.Context) error {
 
 // A store that hangs, or answers just in time, delays one call, and then no other until it was left
 // alone for a while.
-func TestSlowStoreRests(t *testing.T) {
+func TestStalledBackendIsSkipped(t *testing.T) {
 	t.Parallel()
 	for name, before := range map[string]func(context.Context) error{"hangs": hangs, "slow": slow} {
 		for at := range 3 {

@@ -33,7 +33,7 @@ func versions(t testing.TB, s *s3server.Server, bucket, name string) (n int) {
 
 // After any fault of a PUT, the name has either no object or one complete version. Create reports
 // which.
-func TestCreateUnderFaults(t *testing.T) {
+func TestSlowCreateUnderFaults(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	s.LockedBucket(t, "archive", 1) // keeps all versions, so an overwrite would be seen
@@ -118,7 +118,7 @@ func silence(f s3server.Fault) time.Duration {
 
 // A reader returns either the written data or an error. One broken connection does not end a long
 // read.
-func TestOpenUnderFaults(t *testing.T) {
+func TestSlowOpenUnderFaults(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	direct := open(t, s.Bucket(t, "archive"))
@@ -208,7 +208,7 @@ func TestOpenUnderFaults(t *testing.T) {
 	})
 }
 
-func TestListAndDeleteUnderFaults(t *testing.T) {
+func TestSlowListAndDeleteUnderFaults(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	direct := open(t, s.Bucket(t, "archive"))
@@ -265,7 +265,7 @@ func TestListAndDeleteUnderFaults(t *testing.T) {
 }
 
 // A long outage does not reduce the number of retries afterwards.
-func TestAfterAnOutage(t *testing.T) {
+func TestSlowAfterAnOutage(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	s.Bucket(t, "archive")

@@ -61,7 +61,7 @@ func allow(t testing.TB, s *s3server.Server, bucket, prefix string, names ...str
 }
 
 // Each of the three roles can do its work with its policy, and nothing else.
-func TestLeastPrivilege(t *testing.T) {
+func TestSlowLeastPrivilege(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	root := open(t, s.Bucket(t, "archive"))

@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/s3"
 )
 
-func TestProbe(t *testing.T) {
+func TestSlowProbe(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	all := s3.Capabilities{Create: s3.Yes, Read: s3.Yes, List: s3.Yes, Delete: s3.Yes, Conditional: s3.Yes, Fresh: s3.Yes, Versioning: s3.No, Lock: s3.No}

@@ -76,7 +76,7 @@ func names(t testing.TB, b snapshot.Bucket, prefix string) (list []string) {
 	return list
 }
 
-func TestBucket(t *testing.T) {
+func TestSlowBucket(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	t.Run("interface", func(t *testing.T) {
@@ -179,7 +179,7 @@ func (unreadable) ReadAt([]byte, int64) (int, error) {
 	return 0, errors.New("read although it is too large")
 }
 
-func TestLockedBucket(t *testing.T) {
+func TestSlowLockedBucket(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	b := open(t, s.LockedBucket(t, "locked", 1))
@@ -235,7 +235,7 @@ func TestAddresses(t *testing.T) {
 }
 
 // Without credentials in the address, those of the environment are used.
-func TestEnvironment(t *testing.T) {
+func TestSlowEnvironment(t *testing.T) {
 	s := s3server.Start(t)
 	s.Bucket(t, "archive")
 	address := "s3://archive?" + url.Values{"endpoint": {"https://" + s.Address}, "path-style": {"true"}, "ca": {s.CA}}.Encode()

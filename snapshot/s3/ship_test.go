@@ -26,7 +26,7 @@ func run(t testing.TB, sh *snapshot.Shipper, do func()) {
 
 // Under all faults of the store, successive shippers of two clusters archive both logs into one
 // bucket. A reader of one cluster gets nothing of the other.
-func TestShippingUnderFaults(t *testing.T) {
+func TestSlowShippingUnderFaults(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	s.Bucket(t, "archive")
@@ -70,7 +70,7 @@ func TestShippingUnderFaults(t *testing.T) {
 }
 
 // If the store returns changed data, the archive notices it and names the object.
-func TestLyingStore(t *testing.T) {
+func TestSlowLyingStore(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
 	a := snapshot.New(open(t, s.Bucket(t, "archive")), "", t.TempDir())

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -138,13 +139,13 @@ type plan struct {
 
 func get(s *server) func(int) []byte {
 	return prepared(func(n int) []byte {
-		return s.request("POST", client.RouteSecretGet, fmt.Sprintf(`{"path":"bench/%d"}`, n))
+		return s.request("POST", types.RouteSecretGet, fmt.Sprintf(`{"path":"bench/%d"}`, n))
 	})
 }
 
 func put(s *server) func(int) []byte {
 	return prepared(func(n int) []byte {
-		return s.request("POST", client.RouteSecretPut, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, text))
+		return s.request("POST", types.RouteSecretPut, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, text))
 	})
 }
 

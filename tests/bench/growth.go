@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -14,7 +14,7 @@ import (
 // versions measures the metadata of a secret with as many versions as it can have.
 func (b *bed) versions(ctx context.Context, r *results, o *options, leader *server) error {
 	most := uint32(1000)
-	if _, err := b.operator.PutMetadata(ctx, client.MetadataRequest{Path: "versions", MaxVersions: &most}); err != nil {
+	if _, err := b.operator.PutMetadata(ctx, types.MetadataRequest{Path: "versions", MaxVersions: &most}); err != nil {
 		return err
 	}
 	for range most {
@@ -22,7 +22,7 @@ func (b *bed) versions(ctx context.Context, r *results, o *options, leader *serv
 			return err
 		}
 	}
-	request := leader.request("POST", client.RouteSecretMetadata, `{"path":"versions"}`)
+	request := leader.request("POST", types.RouteSecretMetadata, `{"path":"versions"}`)
 	m, err := leader.drive(ctx, o.clients, o.round, func(int) []byte { return request }, cpuOf(b.pids()...))
 	if err != nil {
 		return err
@@ -35,8 +35,8 @@ func (b *bed) versions(ctx context.Context, r *results, o *options, leader *serv
 const workload = "/bench/workload"
 
 // readerOf returns a policy that lets the workload read below a folder.
-func readerOf(folder string) client.Policy {
-	return client.Policy{Name: folder, Permissions: []string{"read"},
+func readerOf(folder string) types.Policy {
+	return types.Policy{Name: folder, Permissions: []string{"read"},
 		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + harness.TrustDomain + workload},
 		Path:     secret.Pattern{Kind: secret.Prefix, Text: folder + "/"}}
 }
@@ -60,7 +60,7 @@ func (b *bed) policies(ctx context.Context, r *results, o *options) error {
 		began := time.Now()
 		failed, err := spread(ctx, part.to, o.clients, upTo(part.count, func(n int) []byte {
 			body, _ := json.Marshal(readerOf(fmt.Sprintf("p%d-%d", i, n)))
-			return peers[0].request("POST", client.RoutePolicyPut, string(body))
+			return peers[0].request("POST", types.RoutePolicyPut, string(body))
 		}))
 		if err != nil {
 			return err

@@ -13,7 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -126,9 +126,9 @@ func (b *bed) fill(ctx context.Context, prefix string, secrets int) error {
 	for w := range writers {
 		wait.Go(func() {
 			for n := next.Add(batch) - batch; n < int64(secrets) && errs[w] == nil; n = next.Add(batch) - batch {
-				var list []client.Operation
+				var list []types.Operation
 				for i := n; i < min(n+batch, int64(secrets)); i++ {
-					list = append(list, client.Operation{Op: "put", Path: fmt.Sprintf("%s/%d/%d", prefix, i%1000, i), Values: value})
+					list = append(list, types.Operation{Op: "put", Path: fmt.Sprintf("%s/%d/%d", prefix, i%1000, i), Values: value})
 				}
 				_, errs[w] = b.operator.Transact(ctx, list...)
 			}
@@ -162,10 +162,10 @@ func (b *bed) restore(ctx context.Context, changed int) (took time.Duration, add
 		return 0, 0, err
 	}
 	stop := b.watchMemory()
-	plan, err := b.operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: mark.Index}, nil)
+	plan, err := b.operator.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: mark.Index}, nil)
 	began := time.Now()
 	if err == nil {
-		_, err = b.operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+		_, err = b.operator.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 	}
 	took = time.Since(began)
 	used := stop()
@@ -225,7 +225,7 @@ func (b *bed) readsWhileSaving(ctx context.Context, r *results, o *options, of f
 		return err
 	}
 	read := prepared(func(n int) []byte {
-		return peers[0].request("POST", client.RouteSecretGet, fmt.Sprintf(`{"path":"first/%d/%d"}`, n, n))
+		return peers[0].request("POST", types.RouteSecretGet, fmt.Sprintf(`{"path":"first/%d/%d"}`, n, n))
 	})
 	var ratios []float64
 	var took time.Duration

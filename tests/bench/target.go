@@ -10,7 +10,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // target is a server that runs already.
@@ -34,10 +34,10 @@ func (o *options) measureTarget(ctx context.Context, r *results, t target) error
 		}
 		s.config = source.Client(anybody)
 		read = func(n int) []byte {
-			return s.request("POST", client.WireSecrets+"?action=get", fmt.Sprintf(`{"path":"bench/%d"}`, n))
+			return s.request("POST", types.WireSecrets+"?action=get", fmt.Sprintf(`{"path":"bench/%d"}`, n))
 		}
 		write = func(n int) []byte {
-			return s.request("POST", client.WireSecrets, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, text))
+			return s.request("POST", types.WireSecrets, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, text))
 		}
 	case "vault":
 		if t.ca != "" {

@@ -134,9 +134,9 @@ const (
 	notReady     = "state_not_ready"
 )
 
-// TestSDK calls every method of the SDK against a leader and a follower, with every error that the
+// TestSlowSDK calls every method of the SDK against a leader and a follower, with every error that the
 // SDK knows.
-func TestSDK(t *testing.T) {
+func TestSlowSDK(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.MaxVersions, cfg.WireRecovery = 3, true
 		// Each call is made only once, so a busy machine must not cause an election.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -15,7 +15,7 @@ import (
 // killed. A bucket of a real S3 server and the shares of two people restore the cluster. It has
 // every write that was acknowledged more than two seconds before the end, and no secret that was
 // deleted by then. This also holds after a rekey, with archives from before it.
-func TestLossOfEverything(t *testing.T) {
+func TestLongLossOfEverything(t *testing.T) {
 	t.Parallel()
 	store := s3server.Start(t)
 	address := store.Bucket(t, "archive")
@@ -35,7 +35,7 @@ func TestLossOfEverything(t *testing.T) {
 	}
 	c.eventually("all peers serve", func() error { return c.Whole(ctx, super) })
 	c.eventually("the cluster is rekeyed", func() error {
-		return super.Rekey(ctx, client.RekeyRequest{Shares: 3, Threshold: 2})
+		return super.Rekey(ctx, types.RekeyRequest{Shares: 3, Threshold: 2})
 	})
 	shares := c.recoveryFiles(t)
 	load.more(200)

@@ -14,7 +14,7 @@ import (
 // Two clusters archive into one place. The store fails at random: it may or may not carry out a
 // request, and then returns an error or no answer. Leaders are killed and changed. Then one cluster
 // loses everything. The restored cluster has everything that its status had reported as archived.
-func TestLossWithFailingStore(t *testing.T) {
+func TestLongLossWithFailingStore(t *testing.T) {
 	t.Parallel()
 	store := s3server.Start(t)
 	direct := store.Bucket(t, "archive")

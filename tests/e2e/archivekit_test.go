@@ -13,6 +13,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/seal/recoveryfile"
 	"github.com/spike-ha/spike-ha/secret"
@@ -130,7 +131,7 @@ func (l *archiveLoad) check(super *client.Client, before time.Time) {
 
 // beginAgain starts Keepers without shares, and then the peers. The first peer has restored data.
 // The shares unseal it, and the others join.
-func (c *brokenCluster) beginAgain(shares ...client.RestoreRequest) *client.Client {
+func (c *brokenCluster) beginAgain(shares ...types.RestoreRequest) *client.Client {
 	c.t.Helper()
 	for i := range 3 {
 		c.must(c.Keeper(i).Start())
@@ -173,7 +174,7 @@ func spikectl(t testing.TB, env []string) func(args ...string) string {
 
 // shipping returns the archive status of the peer that ships. It returns an error while there is
 // none, or while its progress is unknown.
-func shipping(super *client.Client) (*client.ArchiveStatus, error) {
+func shipping(super *client.Client) (*types.ArchiveStatus, error) {
 	s, err := status(super)
 	if err != nil {
 		return nil, err
@@ -190,7 +191,7 @@ func shipping(super *client.Client) (*client.ArchiveStatus, error) {
 type kept struct {
 	files    []string
 	key      string // file with the private key
-	requests []client.RestoreRequest
+	requests []types.RestoreRequest
 }
 
 func (c *brokenCluster) recoveryFiles(t testing.TB) (k kept) {
@@ -200,9 +201,9 @@ func (c *brokenCluster) recoveryFiles(t testing.TB) (k kept) {
 	c.must(err)
 	k.key = filepath.Join(dir, "key")
 	c.must(os.WriteFile(k.key, []byte(identity.String()+"\n"), 0o600))
-	var files []client.RecoveryFile
+	var files []types.RecoveryFile
 	c.eventually("recovery files", func() error {
-		files, err = c.client("/spike/pilot/role/recover").Recover(ctx, client.RecoverRequest{Recipients: []string{identity.Recipient().String()}, OneHolder: true})
+		files, err = c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{Recipients: []string{identity.Recipient().String()}, OneHolder: true})
 		return err
 	})
 	for _, f := range files {
@@ -213,7 +214,7 @@ func (c *brokenCluster) recoveryFiles(t testing.TB) (k kept) {
 		share, err := file.Open(identity)
 		c.must(err)
 		k.files = append(k.files, name)
-		k.requests = append(k.requests, client.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		k.requests = append(k.requests, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return k
 }

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/secret"
@@ -75,11 +76,11 @@ func BenchmarkArchive(b *testing.B) {
 		steady.end()
 
 		begin = time.Now()
-		plan, err := super.RestoreArchive(ctx, client.RestoreArchiveRequest{}, nil)
+		plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 		c.must(err)
 		b.ReportMetric(time.Since(begin).Seconds(), "s-live-restore-planned")
 		begin = time.Now()
-		_, err = super.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+		_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 		c.must(err)
 		b.ReportMetric(time.Since(begin).Seconds(), "s-live-restore-done")
 		peak := 0.0
@@ -126,9 +127,9 @@ func (c *brokenCluster) fill(super *client.Client, secrets int) {
 	for range 16 {
 		wg.Go(func() {
 			for from := range next {
-				var all []client.Operation
+				var all []types.Operation
 				for n := from; n < min(from+together, secrets+1); n++ {
-					all = append(all, client.Operation{Op: "put", Path: fmt.Sprintf("tenants/%d/db-%d", n%1000, n), Values: secret.Texts(value)})
+					all = append(all, types.Operation{Op: "put", Path: fmt.Sprintf("tenants/%d/db-%d", n%1000, n), Values: secret.Texts(value)})
 				}
 				if _, err := super.Transact(ctx, all...); err != nil {
 					c.t.Error(err)

@@ -15,7 +15,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -32,9 +32,9 @@ func BenchmarkLists(b *testing.B) {
 	for w := range 16 {
 		wg.Go(func() {
 			for n := w; n < secrets/50; n += 16 {
-				var all []client.Operation
+				var all []types.Operation
 				for i := range 50 {
-					all = append(all, client.Operation{Op: "put", Path: fmt.Sprintf("tenants/%d/db-%d", n, i), Values: secret.Texts(value)})
+					all = append(all, types.Operation{Op: "put", Path: fmt.Sprintf("tenants/%d/db-%d", n, i), Values: secret.Texts(value)})
 				}
 				done, err := su.Transact(ctx, all...)
 				if err != nil {
@@ -49,7 +49,7 @@ func BenchmarkLists(b *testing.B) {
 	slices.Sort(indexes)
 	behind := fmt.Sprintf(`{"after":%d}`, indexes[len(indexes)-65_000/50])
 	for name, path := range map[string]string{"reader": "tenants/7/**", "lister": "**/none"} {
-		if _, err := su.PutPolicy(ctx, client.Policy{Name: name, SPIFFEID: secret.Pattern{Kind: secret.Glob, Text: "spiffe://*/workload/" + name},
+		if _, err := su.PutPolicy(ctx, types.Policy{Name: name, SPIFFEID: secret.Pattern{Kind: secret.Glob, Text: "spiffe://*/workload/" + name},
 			Path: secret.Pattern{Kind: secret.Glob, Text: path}, Permissions: []string{"read", "list"}}); err != nil {
 			b.Fatal(err)
 		}
@@ -90,7 +90,7 @@ func BenchmarkLists(b *testing.B) {
 		do   func() (int64, error)
 		size int64 // least size of an answer
 	}{
-		{"reads", func() (int64, error) { return ask(superuser, client.RouteSecretGet, `{"path":"tenants/1/db-1"}`) }, 1},
+		{"reads", func() (int64, error) { return ask(superuser, types.RouteSecretGet, `{"path":"tenants/1/db-1"}`) }, 1},
 		{"pages", func() (int64, error) {
 			last := int64(0)
 			for n := range secrets / 10_000 {
@@ -99,16 +99,16 @@ func BenchmarkLists(b *testing.B) {
 					after = fmt.Sprintf(`,"after":"tenants/%d"`, n)
 				}
 				var err error
-				if last, err = ask(superuser, client.RouteSecretList, `{"limit":10000`+after+`}`); err != nil {
+				if last, err = ask(superuser, types.RouteSecretList, `{"limit":10000`+after+`}`); err != nil {
 					return 0, err
 				}
 			}
 			return last, nil
 		}, 1000},
-		{"spike", func() (int64, error) { return ask(superuser, client.WireSecrets+"?action=list", `{}`) }, 16 * secrets},
-		{"wildcard", func() (int64, error) { return ask("workload/lister", client.RouteSecretList, `{}`) }, 1},
-		{"watch", func() (int64, error) { return ask(superuser, client.RouteSecretWatch, behind) }, 1000 * 50},
-		{"watch-wildcard", func() (int64, error) { return ask("workload/lister", client.RouteSecretWatch, behind) }, 1},
+		{"spike", func() (int64, error) { return ask(superuser, types.WireSecrets+"?action=list", `{}`) }, 16 * secrets},
+		{"wildcard", func() (int64, error) { return ask("workload/lister", types.RouteSecretList, `{}`) }, 1},
+		{"watch", func() (int64, error) { return ask(superuser, types.RouteSecretWatch, behind) }, 1000 * 50},
+		{"watch-wildcard", func() (int64, error) { return ask("workload/lister", types.RouteSecretWatch, behind) }, 1},
 	} {
 		for _, loops := range []int{1, 16} {
 			b.Run(fmt.Sprintf("%s/loops=%d", load.name, loops), func(b *testing.B) {

@@ -19,7 +19,7 @@ import (
 // peers start again and restore the cluster from the bucket of a real S3 server, without any action
 // of an operator. It has every write that was acknowledged more than two seconds before the end.
 // Then the test repeats this, and kills the restoring peer at each step.
-func TestColdStart(t *testing.T) {
+func TestSlowColdStart(t *testing.T) {
 	t.Parallel()
 	dir, err := mortal()
 	if err != nil {

@@ -14,6 +14,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
@@ -183,18 +184,18 @@ func (c *crashing) rekeyed() {
 }
 
 // shares returns the current recovery shares.
-func (c *crashing) shares() (list []client.RestoreRequest) {
+func (c *crashing) shares() (list []types.RestoreRequest) {
 	c.t.Helper()
 	key, err := age.GenerateX25519Identity()
 	c.must(err)
-	files, err := c.client("/spike/pilot/role/recover").Recover(ctx, client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := c.client("/spike/pilot/role/recover").Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
 	c.must(err)
 	for _, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
 		c.must(err)
 		share, err := file.Open(key)
 		c.must(err)
-		list = append(list, client.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return list
 }
@@ -202,13 +203,13 @@ func (c *crashing) shares() (list []client.RestoreRequest) {
 // During a rekey, the peer that does it is killed at each step, and a Keeper at each of its steps.
 // The peer may or may not be the leader. The same command then completes the rekey exactly once. In
 // the end old shares are refused, and new ones unseal the cluster.
-func TestCrashesInRekey(t *testing.T) {
+func TestLongCrashesInRekey(t *testing.T) {
 	t.Parallel()
 	c := crash(t, 3)
 	old := c.shares()
 	rekey := func(i int) (first, again func(context.Context) error) {
 		c.eventually("the peer reaches all others", func() error { return serves(c.each[i], 3) })
-		q := client.RekeyRequest{ID: client.NewID(), Shares: 3, Threshold: 2}
+		q := types.RekeyRequest{ID: types.NewID(), Shares: 3, Threshold: 2}
 		return func(ctx context.Context) error { return c.each[i].Rekey(ctx, q) }, func(ctx context.Context) error { return c.all.Rekey(ctx, q) }
 	}
 	for n, step := range []failpoint.Name{failpoint.SealBeginBefore, failpoint.SealBeginAfter, failpoint.SealPlaceOne, failpoint.SealPlaceAfter,
@@ -217,7 +218,7 @@ func TestCrashesInRekey(t *testing.T) {
 		before, err := c.all.Keys(ctx)
 		c.must(err)
 		first, again := rekey(at)
-		var between client.KeysAnswer
+		var between types.KeysAnswer
 		c.kill(step, c.Peer(at), first, func(ctx context.Context) (err error) {
 			if between.ShareSet == nil {
 				if between, err = c.all.Keys(ctx); err != nil {
@@ -265,7 +266,7 @@ func TestCrashesInRekey(t *testing.T) {
 		c.must(c.Peer(i).Start())
 	}
 	restore := c.client("/spike/pilot/role/restore")
-	give := func(r client.RestoreRequest) (answer client.RestoreAnswer, err error) {
+	give := func(r types.RestoreRequest) (answer types.RestoreAnswer, err error) {
 		c.eventually("a leader takes shares", func() error {
 			limit, cancel := context.WithTimeout(ctx, patience)
 			defer cancel()
@@ -310,7 +311,7 @@ func TestCrashesInRekey(t *testing.T) {
 
 // Rotation, re-encryption, refills of Keepers, and an operator's seal: the peer that does the work
 // is killed at each step.
-func TestCrashesInRotation(t *testing.T) {
+func TestLongCrashesInRotation(t *testing.T) {
 	t.Parallel()
 	c := crash(t, 3)
 	rotate := func(cl *client.Client) func(context.Context) error {
@@ -347,7 +348,7 @@ func TestCrashesInRotation(t *testing.T) {
 		}
 		c.killLeader(step, empty, func(context.Context) error {
 			s, err := status(c.all)
-			if err == nil && slices.ContainsFunc(s.Keepers, func(k client.KeeperStatus) bool { return k.Health != "good" }) {
+			if err == nil && slices.ContainsFunc(s.Keepers, func(k types.KeeperStatus) bool { return k.Health != "good" }) {
 				err = fmt.Errorf("%+v", s.Keepers)
 			}
 			return err

@@ -15,6 +15,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/seal/keeper"
@@ -45,7 +46,7 @@ func TestKillTheLeaderUnderLoad(t *testing.T) {
 
 // All peers are killed, and no acknowledged write is lost. The peers unseal themselves from the
 // Keepers, which kept running.
-func TestKillAllPeers(t *testing.T) {
+func TestSlowKillAllPeers(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	cl := c.client(superuser)
@@ -61,7 +62,7 @@ func TestKillAllPeers(t *testing.T) {
 
 // A peer restarts while all Keepers are down. It votes, catches up, and answers "not ready". When
 // the Keepers return, the other peers refill them, and this peer serves.
-func TestKeepersDownDuringARestart(t *testing.T) {
+func TestSlowKeepersDownDuringARestart(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	cl := c.client(superuser)
@@ -85,7 +86,7 @@ func TestKeepersDownDuringARestart(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		var l, p client.PeerStatus
+		var l, p types.PeerStatus
 		for _, x := range s.Peers {
 			switch x.ID {
 			case peerName(leader):
@@ -137,7 +138,7 @@ func keepersGood(cl *client.Client, want int) error {
 }
 
 // A Keeper with a wrong share is reported and skipped, and then gets its share again.
-func TestWrongShare(t *testing.T) {
+func TestSlowWrongShare(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	cl := c.client(superuser)
@@ -203,12 +204,12 @@ func (c *cluster) keeperAddresses() map[string]string {
 }
 
 // A policy is revoked through one peer. At once, another peer denies access.
-func TestRevokeThroughOneReadThroughAnother(t *testing.T) {
+func TestSlowRevokeThroughOneReadThroughAnother(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	const app = "workload/web"
 	path := secret.Pattern{Kind: secret.Prefix, Text: "web"}
-	grant := client.Policy{Name: "web", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://spike.ist/" + app}, Path: path, Permissions: []string{"read"}}
+	grant := types.Policy{Name: "web", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://spike.ist/" + app}, Path: path, Permissions: []string{"read"}}
 	if _, err := c.client(superuser).Put(ctx, "web/db", map[string]string{"value": "x"}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -232,7 +233,7 @@ func TestRevokeThroughOneReadThroughAnother(t *testing.T) {
 
 // Sixteen writers write to one path through all peers, and the leader is killed in between. Each
 // acknowledged write has its own version.
-func TestSixteenWritersOnOnePath(t *testing.T) {
+func TestSlowSixteenWritersOnOnePath(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	const writers, each = 16, 10
@@ -275,7 +276,7 @@ func TestSixteenWritersOnOnePath(t *testing.T) {
 
 // A peer with a damaged disk, or with the disk of another peer, reports this and does not start.
 // The other peers continue.
-func TestDamagedAndForeignData(t *testing.T) {
+func TestLongDamagedAndForeignData(t *testing.T) {
 	t.Parallel()
 	c := up(t, "--peers", "3")
 	cl := c.client(superuser)
@@ -385,7 +386,7 @@ func change(t testing.TB, name string, f func([]byte) []byte) {
 }
 
 // The guided tour works.
-func TestDemo(t *testing.T) {
+func TestSlowDemo(t *testing.T) {
 	t.Parallel()
 	dir, err := os.MkdirTemp("", "spike")
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -26,7 +26,7 @@ import (
 //
 // The test is not parallel, and its long heartbeat prevents elections on a busy machine. Otherwise
 // it would measure the scheduling of the processor.
-func TestFlood(t *testing.T) {
+func TestSlowFlood(t *testing.T) {
 	c := broken(t, harness.Options{Voters: 3, Args: []string{"--heartbeat", "5s"}})
 	flooded := 0
 	honest := honestClient(c)
@@ -193,7 +193,7 @@ func honestClient(c *brokenCluster) func(api string, n int) error {
 		if n%10 > 0 {
 			return readOnce(cl, api)
 		}
-		status, body, err := post(cl, api+client.RouteSecretPut, `{"path":"honest","values":{"n":"1"}}`)
+		status, body, err := post(cl, api+types.RouteSecretPut, `{"path":"honest","values":{"n":"1"}}`)
 		if err == nil && status != http.StatusOK {
 			err = fmt.Errorf("%d: %s", status, body)
 		}
@@ -238,7 +238,7 @@ func flood(c *brokenCluster, peer int) *flooding {
 					return
 				default:
 				}
-				status, body, err := post(cl, c.APIs(peer)[0]+client.RouteSecretPut, fmt.Sprintf(`{"path":"flood/%d","values":{"n":"1"}}`, n))
+				status, body, err := post(cl, c.APIs(peer)[0]+types.RouteSecretPut, fmt.Sprintf(`{"path":"flood/%d","values":{"n":"1"}}`, n))
 				switch {
 				case err == nil && status == http.StatusOK:
 					f.served.Add(1)

@@ -17,7 +17,7 @@ import (
 // All Keepers restart one after the other under load, as docs/operations.md describes. After each
 // restart, a peer is killed and unseals itself again. With three Keepers and a threshold of two
 // this must always work, because at least two are good at any time.
-func TestRollingKeeperRestart(t *testing.T) {
+func TestSlowRollingKeeperRestart(t *testing.T) {
 	t.Parallel()
 	c := broken(t, harness.Options{Voters: 3, Keepers: 3})
 	socket, err := c.Authority.Add(harness.Superuser)

@@ -9,14 +9,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // rotated waits until no record is under a retired data key and those keys are archived.
 func (c *cluster) rotated(archived int) {
 	c.t.Helper()
 	c.eventually("all records are under the new key", func() error {
-		var keys client.KeysAnswer
+		var keys types.KeysAnswer
 		out, err := c.try("key", "status", "--format", "json")
 		if err != nil {
 			return err
@@ -40,7 +40,7 @@ func (c *cluster) rotated(archived int) {
 // Keys are rotated under load, and the leader is killed while it encrypts records again. No request
 // fails. All acknowledged writes are readable through every peer, also after the peers have
 // restarted.
-func TestRotationOfKeys(t *testing.T) {
+func TestLongRotationOfKeys(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	cl := c.client(superuser)

@@ -17,9 +17,10 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	// The import makes a cached test result invalid when the programs change.
 	_ "github.com/spike-ha/spike-ha/cli"
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	_ "github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/race"
@@ -184,7 +185,7 @@ func (c *cluster) eventually(what string, check func() error) {
 	}
 }
 
-func status(cl *client.Client) (client.Status, error) {
+func status(cl *client.Client) (types.Status, error) {
 	limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	return cl.Status(limit)

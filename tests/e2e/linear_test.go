@@ -78,7 +78,7 @@ var register = porcupine.Model{
 //
 // It is not parallel. Its clients keep two cores busy, and it needs many answers. Beside other
 // clusters, peers get so little processor time that no leader keeps its lease.
-func TestLinearizable(t *testing.T) {
+func TestSlowLinearizable(t *testing.T) {
 	runs, length, least := 1, 15*time.Second, int64(150)
 	if os.Getenv("SPIKE_TEST_LONG") != "" {
 		runs, length, least = 8, 25*time.Second, 1000
@@ -293,7 +293,7 @@ func ask(cl *client.Client, in registerInput) (out registerOutput, known bool) {
 
 // Eight workers compare-and-set one counter through all peers while the leader is killed. The final
 // value is the number of acknowledged steps.
-func TestCounterUnderKills(t *testing.T) {
+func TestSlowCounterUnderKills(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	any := c.client(superuser)

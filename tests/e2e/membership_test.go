@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -140,7 +140,7 @@ func (m *membership) until(what string, check func() error) {
 	}
 }
 
-func (m *membership) status() (s client.Status, err error) {
+func (m *membership) status() (s types.Status, err error) {
 	out, words, err := m.try("status", "--format", "json")
 	if out == "" { // with a status there may be an error, too: the cluster does not serve
 		return s, fmt.Errorf("%v: %s", err, words)
@@ -150,7 +150,7 @@ func (m *membership) status() (s client.Status, err error) {
 
 // are waits until the cluster has these members, all running with their keys. Learners have a "~"
 // before their names.
-func (m *membership) are(ids ...string) (s client.Status) {
+func (m *membership) are(ids ...string) (s types.Status) {
 	m.t.Helper()
 	m.until("the members "+strings.Join(ids, " "), func() (err error) {
 		if s, err = m.status(); err != nil {
@@ -189,7 +189,7 @@ func (m *membership) has(path, value string) {
 
 // The test changes the members of a cluster in every way, each time with spikectl and real
 // processes. After each step it checks that the acknowledged writes are still there.
-func TestMembership(t *testing.T) {
+func TestLongMembership(t *testing.T) {
 	t.Parallel()
 	m := newMembership(t, harness.Options{Voters: 3, Args: []string{"--drain-grace", "0s"}})
 	m.are("nexus-1", "nexus-2", "nexus-3")
@@ -342,7 +342,7 @@ func TestMembership(t *testing.T) {
 
 // With the automatic removal of dead peers, a dead peer is removed, but never below the least
 // number of voters.
-func TestDeadPeerIsRemoved(t *testing.T) {
+func TestSlowDeadPeerIsRemoved(t *testing.T) {
 	t.Parallel()
 	m := newMembership(t, harness.Options{Voters: 4, Args: []string{"--dead-peer-after", "3s", "--drain-grace", "0s"}})
 	m.are("nexus-1", "nexus-2", "nexus-3", "nexus-4")

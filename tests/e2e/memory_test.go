@@ -10,7 +10,7 @@ import (
 	"github.com/cloudflare/circl/group"
 	"github.com/cloudflare/circl/secretsharing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/memscan"
 )
 
@@ -19,7 +19,7 @@ import (
 // for those. One case is only counted: the peer that returned plaintext shares over SPIKE's
 // protocol may keep them in buffers. Other processes cannot read a peer's memory, so the search
 // needs root.
-func TestSealedPeersForgetTheirKeys(t *testing.T) {
+func TestLongSealedPeersForgetTheirKeys(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("SKIPPED: only root may look into a peer")
 	}
@@ -36,10 +36,10 @@ func TestSealedPeersForgetTheirKeys(t *testing.T) {
 		Shards map[int][32]byte `json:"shards"`
 	}
 	on := true
-	_, err := cl.PutSettings(ctx, client.SettingsRequest{WireRecovery: &on})
+	_, err := cl.PutSettings(ctx, types.SettingsRequest{WireRecovery: &on})
 	must(err)
 	const asked = 0
-	must(c.client("spike/pilot/role/recover", asked).Wire(ctx, client.WireRecover, "", struct{}{}, &answer))
+	must(c.client("spike/pilot/role/recover", asked).Wire(ctx, types.WireRecover, "", struct{}{}, &answer))
 	status, err := cl.Status(ctx)
 	must(err)
 	c.eventually("the keys are rotated", func() error {

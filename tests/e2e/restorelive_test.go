@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/secret"
@@ -25,7 +26,7 @@ import (
 // The peer that restores into the running cluster is killed at each step. It may or may not be the
 // leader. Before the commit nothing has changed, and after it everything has. The same command with
 // the same code completes the restore exactly once, at any peer.
-func TestCrashesInRestoreLive(t *testing.T) {
+func TestLongCrashesInRestoreLive(t *testing.T) {
 	t.Parallel()
 	programs, err := mortal()
 	if err != nil {
@@ -71,11 +72,11 @@ func TestCrashesInRestoreLive(t *testing.T) {
 		at := (c.leader(c.all) + n%2) % 3
 		put(fmt.Sprintf("new/%d", n), "x")
 		shipped(put("state", "later"))
-		plan, err := c.all.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: then}, nil)
+		plan, err := c.all.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: then}, nil)
 		c.must(err)
-		q := client.RestoreArchiveRequest{Confirm: plan.Code}
+		q := types.RestoreArchiveRequest{Confirm: plan.Code}
 		between := ""
-		var done, repeated client.RestorePlan
+		var done, repeated types.RestorePlan
 		c.kill(step, c.Peer(at), func(ctx context.Context) error {
 			_, err := c.each[at].RestoreArchive(ctx, q, nil)
 			return err
@@ -104,7 +105,7 @@ func TestCrashesInRestoreLive(t *testing.T) {
 			if v, err := value(cl); err != nil || v != "archived" {
 				t.Errorf("%s: through %s it is %q, %v", step, harness.PeerName(i), v, err)
 			}
-			if list, err := cl.List(ctx, client.ListRequest{Prefix: "new/"}); err != nil || len(list.Keys) != 0 {
+			if list, err := cl.List(ctx, types.ListRequest{Prefix: "new/"}); err != nil || len(list.Keys) != 0 {
 				t.Errorf("%s: through %s there is %v, %v", step, harness.PeerName(i), list.Keys, err)
 			}
 		}
@@ -125,7 +126,7 @@ func TestCrashesInRestoreLive(t *testing.T) {
 	if _, err := run("--confirm", "1-2-00"); exitStatus(err) != 2 {
 		t.Errorf("a code of no plan: %v", err)
 	}
-	var plan client.RestorePlan
+	var plan types.RestorePlan
 	out, err := run("--at", fmt.Sprint(then))
 	c.must(err)
 	c.must(json.Unmarshal([]byte(out), &plan))
@@ -164,9 +165,9 @@ func BenchmarkRestoreLive(b *testing.B) {
 			for range writers {
 				wg.Go(func() {
 					for n := next.Add(batch) - batch; n < secrets; n = next.Add(batch) - batch {
-						var list []client.Operation
+						var list []types.Operation
 						for i := range batch {
-							list = append(list, client.Operation{Op: "put", Path: fmt.Sprintf("%s/%d/db-%d", prefix, n%1000, n+int64(i)), Values: secret.Values{"v": secret.Text(strings.Repeat("x", 248))}})
+							list = append(list, types.Operation{Op: "put", Path: fmt.Sprintf("%s/%d/db-%d", prefix, n%1000, n+int64(i)), Values: secret.Values{"v": secret.Text(strings.Repeat("x", 248))}})
 						}
 						if _, err := cl.Transact(ctx, list...); err != nil {
 							b.Error(err)
@@ -208,12 +209,12 @@ func BenchmarkRestoreLive(b *testing.B) {
 		})
 		before := most()
 		began := time.Now()
-		plan, err := cl.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: mark.Index}, nil)
+		plan, err := cl.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: mark.Index}, nil)
 		c.must(err)
 		planned := time.Since(began)
 		began = time.Now()
 		var staging time.Duration
-		_, err = cl.RestoreArchive(ctx, client.RestoreArchiveRequest{Confirm: plan.Code}, func(l client.RestoreLine) {
+		_, err = cl.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, func(l types.RestoreLine) {
 			if l.Step == "staging" && staging == 0 {
 				staging = time.Since(began)
 			}

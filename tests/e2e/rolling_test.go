@@ -8,13 +8,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
 // During a rolling restart of all peers under load, no request fails if its client knows all peers.
 // A client of only one peer waits for that peer.
-func TestRollingRestart(t *testing.T) {
+func TestSlowRollingRestart(t *testing.T) {
 	t.Parallel()
 	all, single := rollingRestart(t, "500ms")
 	t.Logf("longest time without an answer: %s through all peers, %s through one", all.Round(time.Millisecond), single.Round(time.Millisecond))
@@ -67,7 +68,7 @@ func rollingRestart(t testing.TB, grace string) (all, single time.Duration) {
 		path := fmt.Sprintf("rolling/%d", w/2)
 		work(&all, func(int) error {
 			if w%2 == 1 {
-				_, err := cl.List(ctx, client.ListRequest{Prefix: "rolling/"})
+				_, err := cl.List(ctx, types.ListRequest{Prefix: "rolling/"})
 				return err
 			}
 			n := made[w].Load()
@@ -82,7 +83,7 @@ func rollingRestart(t testing.TB, grace string) (all, single time.Duration) {
 	for i := range c.Peers() {
 		cl := c.client(harness.Superuser, i)
 		work(&single, func(int) error {
-			_, err := cl.List(ctx, client.ListRequest{Prefix: "rolling/"})
+			_, err := cl.List(ctx, types.ListRequest{Prefix: "rolling/"})
 			return err
 		})
 	}

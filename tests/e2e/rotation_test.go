@@ -11,6 +11,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -19,7 +20,7 @@ import (
 // First the SVIDs are replaced repeatedly, then the authority that signs them. Then the old
 // authority is no longer trusted. No request fails, the leader stays, and no peer accepts an SVID
 // of the old authority.
-func TestRotationOfIdentities(t *testing.T) {
+func TestSlowRotationOfIdentities(t *testing.T) {
 	t.Parallel()
 	const life = 6 * time.Second
 	c := broken(t, harness.Options{Voters: 3, Keepers: 3, TTL: life})
@@ -117,7 +118,7 @@ func web(as *identity.Source) *http.Client {
 
 // readOnce reads through one peer, with one request.
 func readOnce(cl *http.Client, api string) error {
-	status, body, err := post(cl, api+client.RouteSecretList, `{"prefix":""}`)
+	status, body, err := post(cl, api+types.RouteSecretList, `{"prefix":""}`)
 	if err == nil && status != http.StatusOK {
 		err = fmt.Errorf("%d: %s", status, body)
 	}

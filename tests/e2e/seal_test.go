@@ -15,7 +15,7 @@ import (
 // The cluster is sealed under load. One follower is isolated, and the leader is killed right after
 // it acknowledged the seal. No peer serves a request that begins after that, and restarted peers
 // stay sealed. After an operator unseals the cluster, all acknowledged writes are there.
-func TestSealUnderLoad(t *testing.T) {
+func TestSlowSealUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := broken(t, harness.Options{Voters: 3, Keepers: 3, Links: true})
 	super := c.client(harness.Superuser)

@@ -10,12 +10,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // Each peer in turn is killed during 'spikectl secret watch'. The command reports every change once
 // and in order, and ends cleanly when it is interrupted.
-func TestWatchUnderKills(t *testing.T) {
+func TestSlowWatchUnderKills(t *testing.T) {
 	t.Parallel()
 	c := up(t)
 	cl := c.client(superuser)
@@ -51,7 +51,7 @@ func TestWatchUnderKills(t *testing.T) {
 			written++
 		}
 		for n := written - 10; n < written; n++ {
-			var e client.Event
+			var e types.Event
 			if !lines.Scan() || json.Unmarshal(lines.Bytes(), &e) != nil || e.Path != fmt.Sprintf("feed/%d", n) || e.Kind != "put" || e.Index < heard {
 				t.Fatalf("heard %q, %v; want feed/%d", lines.Text(), lines.Err(), n)
 			}

@@ -20,6 +20,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/internal/identity"
@@ -312,7 +313,7 @@ func (c *Cluster) bringUp(ctx context.Context) error {
 	}
 	defer done()
 	if err := Poll(ctx, func() error {
-		err := boot.Init(ctx, client.InitRequest{NewCluster: true}) // clusters may share an archive
+		err := boot.Init(ctx, types.InitRequest{NewCluster: true}) // clusters may share an archive
 		if secret.CodeOf(err) == secret.CodeConflict {
 			return nil
 		}

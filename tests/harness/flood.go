@@ -16,7 +16,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 )
 
 // Flood holds connections at all ports of a cluster, like clients that have no rights. When a port
@@ -64,7 +64,7 @@ func (c *Cluster) Flood(ctx context.Context) (*Flood, error) {
 	garbage := held{what: "garbage", copies: floodOthers / 2, begin: "GET / HTTP/1.1\r\n\r\n", more: "x"}
 	bodies := held{what: "unfinished requests", copies: floodOthers, begin: "GET /livez HTTP/1.1\r\nHost: nexus\r\nContent-Length: 1000\r\n\r\n", more: "x"}
 	few := func(h held) held { h.copies = floodOthers / 2; return h }
-	ask := "POST " + client.RouteSecretGet + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: "
+	ask := "POST " + types.RouteSecretGet + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: "
 	denied := ask + "16\r\n\r\n" + `{"path":"flood"}`
 	identified := []held{
 		{what: "idle connections", copies: floodIdle},

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -56,7 +56,7 @@ func (r *run) tooFew(ops []history.Op) (peers []string) {
 // audited checks that the audit log of each peer is intact, and that it reaches the last anchor in
 // the cluster's state.
 func (r *run) audited(ctx context.Context) {
-	var status client.Status
+	var status types.Status
 	if err := harness.Poll(ctx, func() (err error) {
 		limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
@@ -122,7 +122,7 @@ func (r *run) finish(ctx context.Context, l *loading) (applied uint64, err error
 		r.problems = append(r.problems, fmt.Sprintf("the status at the end is unknown: %v", failed))
 	} else if err == nil {
 		r.terms[1] = status.Term
-		applied = slices.MinFunc(status.Peers, func(a, b client.PeerStatus) int { return cmp.Compare(a.AppliedIndex, b.AppliedIndex) }).AppliedIndex
+		applied = slices.MinFunc(status.Peers, func(a, b types.PeerStatus) int { return cmp.Compare(a.AppliedIndex, b.AppliedIndex) }).AppliedIndex
 	}
 	if most := r.nemesis.MaxTerms(len(r.faults)); r.terms[1] > r.terms[0]+most {
 		r.broken = append(r.broken, fmt.Sprintf("the term went from %d to %d in %d faults, by more than %d", r.terms[0], r.terms[1], len(r.faults), most))

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -102,7 +103,7 @@ func (r *run) load(ctx context.Context) (*loading, error) {
 // lag records the lag of the archive twice a second. The lag is the age of the oldest change that
 // is not archived, which would be lost with the cluster. lag ends when no peer archives.
 func (r *run) lag(ctx context.Context) {
-	archives := func(p client.PeerStatus) bool { return p.Archive != nil }
+	archives := func(p types.PeerStatus) bool { return p.Archive != nil }
 	for first := true; ctx.Err() == nil; r.pause(ctx, 500*time.Millisecond) {
 		limit, cancel := context.WithTimeout(ctx, 2*time.Second)
 		s, err := r.target.Operator.Status(limit)

@@ -126,7 +126,7 @@ func (u *upgrading) lead(round string) {
 // A cluster of the previous version is upgraded peer by peer under load. No request fails, and
 // peers of each version can lead the others. The format level rises only after the last peer was
 // upgraded. Before that, a peer of the previous version can start again.
-func TestUpgrade(t *testing.T) {
+func TestSlowUpgrade(t *testing.T) {
 	t.Parallel()
 	before, now := build(t)
 	dir, err := os.MkdirTemp("", "spike") // short, because socket paths have a limit

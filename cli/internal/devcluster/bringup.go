@@ -9,6 +9,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli/internal/share"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
@@ -22,7 +23,7 @@ func RolePath(role string) string { return "/spike/pilot/role/" + role }
 // BringUp waits until the cluster serves, and returns its status. All peers are unsealed then.
 // It gives a new cluster its root key, and opens a stopped one with its recovery shares. ctx
 // bounds the whole call.
-func (s *Supervisor) BringUp(ctx context.Context) (client.Status, error) {
+func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() {
@@ -50,14 +51,14 @@ func (s *Supervisor) BringUp(ctx context.Context) (client.Status, error) {
 	return status, nil
 }
 
-func (s *Supervisor) bringUp(ctx context.Context) (status client.Status, err error) {
+func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err error) {
 	cl, done, err := s.Client(ctx, RolePath("superuser"))
 	if err != nil {
 		return status, err
 	}
 	defer done()
 	s.options.Say("waiting until the peers have formed a cluster …")
-	var all []client.Health
+	var all []types.Health
 	err = localcluster.Poll(ctx, func() error {
 		all, err = healths(ctx, cl)
 		for _, h := range all {
@@ -74,7 +75,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status client.Status, err err
 		return status, withReason(ctx, cl, err)
 	}
 	switch {
-	case !all[0].Initialised && !some(all, func(h client.Health) bool { return h.Initialised }):
+	case !all[0].Initialised && !some(all, func(h types.Health) bool { return h.Initialised }):
 		s.options.Say("giving it its root key, and the Keepers their shares …")
 		// This must not be interrupted. A cluster with a root key but without recovery shares could
 		// not be opened again.
@@ -86,7 +87,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status client.Status, err err
 		if err := s.keepShares(whole, cl); err != nil {
 			return status, err
 		}
-	case !some(all, func(h client.Health) bool { return !h.Sealed }):
+	case !some(all, func(h types.Health) bool { return !h.Sealed }):
 		s.options.Say("the Keepers have lost their shares, as they do when all stop; opening the cluster with its recovery shares …")
 		if err := s.restore(ctx, cl); err != nil {
 			return status, err
@@ -127,7 +128,7 @@ const keyPatience = 30 * time.Second
 
 // Serving waits until all peers are unsealed and follow one leader, and all Keepers have their
 // shares.
-func (s *Supervisor) Serving(ctx context.Context, cl *client.Client) (status client.Status, err error) {
+func (s *Supervisor) Serving(ctx context.Context, cl *client.Client) (status types.Status, err error) {
 	err = localcluster.Poll(ctx, func() error {
 		if status, err = cl.Status(ctx); err != nil {
 			return err
@@ -159,7 +160,7 @@ func (s *Supervisor) initialise(ctx context.Context) error {
 		return err
 	}
 	defer done()
-	err = cl.Init(ctx, client.InitRequest{})
+	err = cl.Init(ctx, types.InitRequest{})
 	var e *secret.Error
 	if errors.As(err, &e) && e.Code == secret.CodeConflict && e.Reason == "" { // an earlier attempt has created the key
 		return nil
@@ -184,7 +185,7 @@ func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) er
 	if err != nil {
 		return err
 	}
-	files, err := cl.Recover(ctx, client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
 	if err != nil {
 		return err
 	}
@@ -202,7 +203,7 @@ func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) er
 }
 
 // keepShare decrypts a recovery file, and writes its share into the directory.
-func (s *Supervisor) keepShare(f client.RecoveryFile, key age.Identity) error {
+func (s *Supervisor) keepShare(f types.RecoveryFile, key age.Identity) error {
 	file, err := recoveryfile.Parse([]byte(f.Content))
 	if err != nil {
 		return err
@@ -258,7 +259,7 @@ func (s *Supervisor) restore(ctx context.Context, operator *client.Client) error
 			var answer struct {
 				Restored bool `json:"restored"`
 			}
-			err := cl.Wire(ctx, client.WireRestore, "", one, &answer)
+			err := cl.Wire(ctx, types.WireRestore, "", one, &answer)
 			if answer.Restored {
 				return nil
 			}
@@ -266,14 +267,14 @@ func (s *Supervisor) restore(ctx context.Context, operator *client.Client) error
 				return err
 			}
 		}
-		if all, err := healths(ctx, operator); err == nil && some(all, func(h client.Health) bool { return !h.Sealed }) {
+		if all, err := healths(ctx, operator); err == nil && some(all, func(h types.Health) bool { return !h.Sealed }) {
 			return nil
 		}
 		return errors.New("the recovery shares did not open the cluster: are they of another one?")
 	})
 }
 
-func healths(ctx context.Context, cl *client.Client) (list []client.Health, err error) {
+func healths(ctx context.Context, cl *client.Client) (list []types.Health, err error) {
 	for i := range cl.Peers() {
 		h, err := cl.Health(ctx, i)
 		if err != nil {
@@ -284,7 +285,7 @@ func healths(ctx context.Context, cl *client.Client) (list []client.Health, err 
 	return list, nil
 }
 
-func some(list []client.Health, is func(client.Health) bool) bool {
+func some(list []types.Health, is func(types.Health) bool) bool {
 	for _, h := range list {
 		if is(h) {
 			return true

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
@@ -181,14 +181,14 @@ func (r *Remote) AddIdentity(path string) (string, error) {
 }
 
 // Status returns the status of the cluster itself.
-func (r *Remote) Status(ctx context.Context) (client.Status, error) {
+func (r *Remote) Status(ctx context.Context) (types.Status, error) {
 	socket, shape, err := r.Socket(RolePath("superuser"))
 	if err != nil {
-		return client.Status{}, err
+		return types.Status{}, err
 	}
 	cl, done, err := newClient(ctx, socket, shape)
 	if err != nil {
-		return client.Status{}, err
+		return types.Status{}, err
 	}
 	defer done()
 	return cl.Status(ctx)

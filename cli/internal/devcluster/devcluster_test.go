@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/localcluster"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/internal/testutil/race"
@@ -197,10 +197,10 @@ func TestLifeOfACluster(t *testing.T) {
 	}
 }
 
-func read(t *testing.T, s *Supervisor) (map[string]string, client.SecretAnswer, error) {
+func read(t *testing.T, s *Supervisor) (map[string]string, types.SecretAnswer, error) {
 	cl, done, err := s.Client(bounded(t), RolePath("superuser"))
 	if err != nil {
-		return nil, client.SecretAnswer{}, err
+		return nil, types.SecretAnswer{}, err
 	}
 	defer done()
 	return cl.Get(bounded(t), "a/b", 0)

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/internal/durable"
@@ -127,7 +128,7 @@ func (s *Supervisor) registerObjects(ctx context.Context) error {
 		return err
 	}
 	defer done()
-	_, err = cl.PutPolicy(ctx, client.Policy{Name: "dev-gateway",
+	_, err = cl.PutPolicy(ctx, types.Policy{Name: "dev-gateway",
 		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: idPrefix + identity.GatewayPath},
 		Path:        secret.Pattern{Kind: secret.Prefix, Text: "objects/"},
 		Permissions: []string{"read", "list", "write"}}) // write includes deleting

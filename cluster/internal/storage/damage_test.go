@@ -17,7 +17,7 @@ import (
 
 // After any damage to the log's file, a peer starts with exactly the entries that it wrote, or
 // reports the damage. It never panics, not even in a goroutine of a library.
-func TestDamagedLogFile(t *testing.T) {
+func TestSlowDamagedLogFile(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	store, err := OpenLog(dir, 1<<30)

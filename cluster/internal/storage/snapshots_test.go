@@ -30,7 +30,7 @@ func aSnapshot(t *testing.T, s *Snapshots, index uint64) string {
 
 // No damage to a file of a snapshot changes its description or its state. After any flipped bit, or
 // at any length of a file, List and Open return the original description or an error.
-func TestDamagedSnapshotFiles(t *testing.T) {
+func TestSlowDamagedSnapshotFiles(t *testing.T) {
 	t.Parallel()
 	s, err := openSnapshots(t.TempDir(), hclog.NewNullLogger())
 	testkit.Must(t, err)

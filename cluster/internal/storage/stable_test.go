@@ -39,7 +39,7 @@ func vote(t *testing.T, s raft.StableStore, term uint64, candidate []byte) {
 
 // Term and vote are still there when the file is opened again. A flipped bit, or a record that is
 // cut short, is noticed.
-func TestTermAndVote(t *testing.T) {
+func TestSlowTermAndVote(t *testing.T) {
 	t.Parallel()
 	bolt, path := aBolt(t)
 	s, err := openStable(bolt, path)

@@ -261,7 +261,7 @@ func TestEntriesOfAMessage(t *testing.T) {
 }
 
 // The main loop stays free while a snapshot arrives slowly.
-func TestSlowStreamLeavesTheMainLoopFree(t *testing.T) {
+func TestSlowStalledStreamLeavesTheMainLoopFree(t *testing.T) {
 	t.Parallel()
 	l := newLoop(t, &fixedRaft{raft.Follower, "l", 7})
 	r, w := io.Pipe()

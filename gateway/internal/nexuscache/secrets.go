@@ -29,6 +29,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/gateway/internal/authz"
 	"github.com/spike-ha/spike-ha/gateway/internal/backend"
@@ -110,7 +111,7 @@ func (s *Source) load(ctx context.Context) error {
 	}
 	fresh := &settings{stores: map[string]backend.Config{}, keys: map[string]accessKey{},
 		workloads: map[string]workload{}, buckets: map[string]blob.Key{}, invalid: map[string]string{}}
-	for path, err := range s.client.Names(ctx, client.ListRequest{Prefix: s.prefix}) {
+	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.prefix}) {
 		if err != nil {
 			return fmt.Errorf("listing %s: %w", s.prefix, err)
 		}

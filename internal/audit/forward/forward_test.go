@@ -37,7 +37,7 @@ func start(t *testing.T, output forward.Output, records int) (*audit.Log, *forwa
 }
 
 // A collector that is down, and then hangs, delays no record of the log. Later it gets each one in order.
-func TestSlowCollector(t *testing.T) {
+func TestStalledCollector(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		collector, pipe := io.Pipe()

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
@@ -24,7 +24,7 @@ func (s *Search) searchArchive(ctx context.Context, q audit.Query, from source) 
 	r, hole := result{next: from}, from.Hole
 	all, err := s.cfg.Archive.AuditParts(ctx)
 	if err != nil {
-		r.End, r.gaps = true, []client.AuditGap{unreadable(from, hole.First, hole.Last)}
+		r.End, r.gaps = true, []types.AuditGap{unreadable(from, hole.First, hole.Last)}
 		if from.Object == "" {
 			r.gaps = append(r.gaps, gaps(ctx, q, from, nil)...)
 		}
@@ -107,12 +107,12 @@ func countEarly(ctx context.Context, q audit.Query, parts []audit.Part) int {
 }
 
 // gaps returns the parts of a hole that no object has, as far as they overlap the period of q.
-func gaps(ctx context.Context, q audit.Query, from source, parts []audit.Part) (list []client.AuditGap) {
+func gaps(ctx context.Context, q audit.Query, from source, parts []audit.Part) (list []types.AuditGap) {
 	hole := from.Hole
 	next := hole.First // first record that no object so far has
 	var previous *audit.Part
 	add := func(last uint64, until time.Time) {
-		gap := client.AuditGap{Peer: from.Peer, Reason: from.Reason, First: next, From: hole.From, Until: until}
+		gap := types.AuditGap{Peer: from.Peer, Reason: from.Reason, First: next, From: hole.From, Until: until}
 		if last >= next && last < math.MaxUint64 {
 			gap.Last = last
 		}
@@ -139,11 +139,11 @@ func gaps(ctx context.Context, q audit.Query, from source, parts []audit.Part) (
 }
 
 // unreadable returns the gap for records that the archive did not deliver.
-func unreadable(from source, first, last uint64) client.AuditGap {
+func unreadable(from source, first, last uint64) types.AuditGap {
 	if last == math.MaxUint64 {
 		last = 0
 	}
-	return client.AuditGap{Peer: from.Peer, Reason: client.GapArchive, First: first, Last: last,
+	return types.AuditGap{Peer: from.Peer, Reason: types.GapArchive, First: first, Last: last,
 		From: from.Hole.From, Until: from.Hole.Until}
 }
 
@@ -159,11 +159,11 @@ func (s *Search) earlierIncarnations(ctx context.Context, q audit.Query, results
 		}
 	}
 	if began.IsZero() || began.After(q.Since) {
-		r.gaps = append(r.gaps, client.AuditGap{Reason: client.GapRestored, Until: began})
+		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapRestored, Until: began})
 	}
 	parts, err := s.cfg.Archive.AuditParts(ctx)
 	if err != nil {
-		r.gaps = append(r.gaps, client.AuditGap{Reason: client.GapArchive})
+		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapArchive})
 	}
 	for _, p := range parts {
 		n := len(r.found) - 1
@@ -173,7 +173,7 @@ func (s *Search) earlierIncarnations(ctx context.Context, q audit.Query, results
 			r.found[n].Hole.Last = max(r.found[n].Hole.Last, p.Last)
 		default:
 			r.found = append(r.found, source{Peer: p.Peer, Incarnation: p.Incarnation,
-				Hole: &audit.Hole{First: p.First, Last: p.Last}, Reason: client.GapMoved})
+				Hole: &audit.Hole{First: p.First, Last: p.Last}, Reason: types.GapMoved})
 		}
 	}
 	return r

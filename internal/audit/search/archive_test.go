@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/audit/search"
@@ -46,8 +46,8 @@ func (a *archive) AuditParts(context.Context) ([]audit.Part, error) {
 }
 
 // collect returns all pages of a search.
-func collect(t *testing.T, ctx context.Context, s *search.Search, q client.AuditSearchRequest, names bool) (
-	records []client.AuditRecord, gaps []client.AuditGap) {
+func collect(t *testing.T, ctx context.Context, s *search.Search, q types.AuditSearchRequest, names bool) (
+	records []types.AuditRecord, gaps []types.AuditGap) {
 	t.Helper()
 	for pages := 1; ; pages++ {
 		page, err := s.Search(ctx, q, names)
@@ -211,7 +211,7 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 			t.Parallel()
 			s := newSite(t)
 			c.fault(s)
-			q := client.AuditSearchRequest{Identity: "thief", Since: hour(c.since), Until: hour(c.until)}
+			q := types.AuditSearchRequest{Identity: "thief", Since: hour(c.since), Until: hour(c.until)}
 			records, gaps := collect(t, t.Context(), s.search, q, true)
 			hourOf := func(t time.Time) int { return max(-1, int(t.Sub(midnight).Hours())) }
 			var got []string
@@ -221,7 +221,7 @@ func TestEveryPeriodIsSearchedOrReported(t *testing.T) {
 			if len(records) != c.records || strings.Join(got, ", ") != c.gaps {
 				t.Errorf("%d records and the gaps %q, want %d and %q", len(records), got, c.records, c.gaps)
 			}
-			if !slices.IsSortedFunc(records, func(x, y client.AuditRecord) int { return x.Time.Compare(y.Time) }) {
+			if !slices.IsSortedFunc(records, func(x, y types.AuditRecord) int { return x.Time.Compare(y.Time) }) {
 				t.Error("the records are not in the order of time")
 			}
 		})
@@ -235,8 +235,8 @@ func TestPrefixesAndNames(t *testing.T) {
 	s.remove(s.files[0])
 	for path, want := range map[string]int{"hour": 1600, "hour/": 1600, "hour/1": 400, "hour/2/1": 1, "hou": 0} {
 		for _, names := range []bool{false, true} {
-			records, gaps := collect(t, t.Context(), s.search, client.AuditSearchRequest{Path: path}, names)
-			wrong := func(r client.AuditRecord) bool { return strings.HasPrefix(r.Name, path) != names }
+			records, gaps := collect(t, t.Context(), s.search, types.AuditSearchRequest{Path: path}, names)
+			wrong := func(r types.AuditRecord) bool { return strings.HasPrefix(r.Name, path) != names }
 			if len(records) != want || len(gaps) > 0 || slices.ContainsFunc(records, wrong) {
 				t.Errorf("%s, names %t: %d records, %v", path, names, len(records), gaps)
 			}

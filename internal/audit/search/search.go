@@ -25,7 +25,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/internal/replica/rpc"
@@ -96,7 +96,7 @@ type result struct {
 	audit.Page
 	next    source   // where the source continues if all records are used
 	objects []string // for each record of the archive, the name of its object
-	gaps    []client.AuditGap
+	gaps    []types.AuditGap
 	found   []source // parts of the archive that must be searched, too
 }
 
@@ -138,9 +138,9 @@ func (s *Search) Serve() {
 
 // Search returns the next page of the result of q. If names is true, the records have the paths of their
 // secrets. Errors: CodeSealed if that or q.Path needs keys, CodeInvalid for a wrong q.Next.
-func (s *Search) Search(ctx context.Context, q client.AuditSearchRequest, names bool) (
-	client.AuditSearchAnswer, error) {
-	answer := client.AuditSearchAnswer{Records: []client.AuditRecord{}, NamesHidden: !names}
+func (s *Search) Search(ctx context.Context, q types.AuditSearchRequest, names bool) (
+	types.AuditSearchAnswer, error) {
+	answer := types.AuditSearchAnswer{Records: []types.AuditRecord{}, NamesHidden: !names}
 	query := audit.Query{Caller: q.Identity, Since: q.Since, Until: q.Until, Prefix: q.Path,
 		Decrypt: s.cfg.Keys.DecryptName}
 	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (names || q.Path != "") {
@@ -196,7 +196,7 @@ func (s *Search) begin(q audit.Query) (sources []source) {
 		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
 		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
 			hole := audit.Hole{First: 1, Last: anchor.Count, Until: until, Break: true}
-			sources = append(sources, s.archived(id, hole, client.GapRemoved))
+			sources = append(sources, s.archived(id, hole, types.GapRemoved))
 		}
 	}
 	return sources
@@ -219,22 +219,22 @@ func (s *Search) searchPeer(ctx context.Context, q audit.Query, from source) res
 	}
 	if err != nil {
 		rest := audit.Hole{First: from.After + 1, Last: math.MaxUint64, Break: true}
-		return result{Page: audit.Page{End: true}, found: []source{s.archived(from.Peer, rest, client.GapSilent)}}
+		return result{Page: audit.Page{End: true}, found: []source{s.archived(from.Peer, rest, types.GapSilent)}}
 	}
 	r := result{Page: page.Page,
 		next: source{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked}}
 	for _, hole := range page.Holes {
-		reason := client.GapMoved
+		reason := types.GapMoved
 		if hole.Break {
-			reason = client.GapLost
+			reason = types.GapLost
 		}
 		r.found = append(r.found, s.archived(from.Peer, hole, reason))
 	}
 	if page.Unconfirmed && from.Checked == 0 {
-		r.gaps = append(r.gaps, client.AuditGap{Peer: from.Peer, Reason: client.GapUnconfirmed})
+		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapUnconfirmed})
 	}
 	if page.Damaged {
-		r.gaps = append(r.gaps, client.AuditGap{Peer: from.Peer, Reason: client.GapDamaged,
+		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapDamaged,
 			First: from.After + 1, Last: page.Through, Until: page.At})
 	}
 	return r
@@ -281,13 +281,13 @@ func merge(results []result) (records []audit.Record, next []source) {
 var hashed = regexp.MustCompile(`^[0-9a-f]{16}\.[0-9a-f]{32}$`)
 
 // show adds a record to the answer, unless its name does not match after all.
-func show(answer *client.AuditSearchAnswer, q audit.Query, r audit.Record) {
+func show(answer *types.AuditSearchAnswer, q audit.Query, r audit.Record) {
 	name := ""
 	switch {
 	case r.Name != "" && (q.Prefix != "" || !answer.NamesHidden):
 		path, err := q.Decrypt(r.Name)
 		if err != nil {
-			answer.Gaps = append(answer.Gaps, client.AuditGap{Peer: r.Peer, Reason: client.GapName,
+			answer.Gaps = append(answer.Gaps, types.AuditGap{Peer: r.Peer, Reason: types.GapName,
 				First: r.Seq, Last: r.Seq, From: r.Time, Until: r.Time})
 		} else if q.Prefix != "" && !q.Covers(path) && !r.IsSeries() {
 			return
@@ -298,7 +298,7 @@ func show(answer *client.AuditSearchAnswer, q audit.Query, r audit.Record) {
 	case strings.HasPrefix(r.Op, "secret.") && !hashed.MatchString(r.Path): // written in the clear
 		name = r.Path
 	}
-	answer.Records = append(answer.Records, client.AuditRecord{Seq: r.Seq, Time: r.Time, Peer: r.Peer,
+	answer.Records = append(answer.Records, types.AuditRecord{Seq: r.Seq, Time: r.Time, Peer: r.Peer,
 		Request: r.Request, Caller: r.Caller, Op: r.Op, Phase: r.Phase, Path: r.Path, Name: name, Decision: r.Decision,
 		By: r.By, Result: r.Result, Version: r.Version, Index: r.Index, Detail: r.Detail, Count: r.Count})
 }

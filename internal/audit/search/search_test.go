@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/audit/search"
@@ -82,10 +82,10 @@ func TestSearch(t *testing.T) {
 			asked = s
 		}
 	}
-	all := func(q client.AuditSearchRequest) (records []client.AuditRecord, gaps []client.AuditGap) {
+	all := func(q types.AuditSearchRequest) (records []types.AuditRecord, gaps []types.AuditGap) {
 		return collect(t, t.Context(), asked, q, false)
 	}
-	records, gaps := all(client.AuditSearchRequest{Path: "a/b", Since: start})
+	records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start})
 	once := map[string]bool{}
 	for _, r := range records {
 		once[r.Request] = true
@@ -93,13 +93,13 @@ func TestSearch(t *testing.T) {
 	if len(records) != want || len(once) != want || len(gaps) > 0 {
 		t.Errorf("%d records, %d of them different, want %d; %v", len(records), len(once), want, gaps)
 	}
-	if !slices.IsSortedFunc(records, func(x, y client.AuditRecord) int { return x.Time.Compare(y.Time) }) {
+	if !slices.IsSortedFunc(records, func(x, y types.AuditRecord) int { return x.Time.Compare(y.Time) }) {
 		t.Error("the records are not in the order of time")
 	}
 	err := searches.Take(t.Context(), "", func() { // another one is under way
 		short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
-		records, gaps := collect(t, short, asked, client.AuditSearchRequest{Path: "a/b", Since: start}, false)
+		records, gaps := collect(t, short, asked, types.AuditSearchRequest{Path: "a/b", Since: start}, false)
 		if len(records) > 0 || len(gaps) != len(members) {
 			t.Errorf("it took no turn: %d records, %v", len(records), gaps)
 		}
@@ -110,7 +110,7 @@ func TestSearch(t *testing.T) {
 	net.mu.Lock()
 	net.down["b"] = true
 	net.mu.Unlock()
-	if records, gaps := all(client.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 || len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != client.GapSilent {
+	if records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 || len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapSilent {
 		t.Errorf("%d records without a peer, %v", len(records), gaps)
 	}
 }

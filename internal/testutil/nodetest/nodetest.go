@@ -17,6 +17,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/internal/identity/devca"
@@ -405,7 +406,7 @@ func Anyone(spiffeid.ID) error { return nil }
 // Bootstrap gives the cluster its root key.
 func (c *Cluster) Bootstrap() {
 	c.T.Helper()
-	if err := c.Client("/spike/bootstrap").Init(context.Background(), client.InitRequest{}); err != nil {
+	if err := c.Client("/spike/bootstrap").Init(context.Background(), types.InitRequest{}); err != nil {
 		c.T.Fatal(err)
 	}
 }

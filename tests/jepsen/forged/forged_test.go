@@ -8,7 +8,7 @@ import (
 // With the library's handler, a frozen leader forges entries, and the suite notices it. With the
 // product's handler, it forges none. The first case happens in most tries, so it is practically
 // certain within forty.
-func TestFrozenLeader(t *testing.T) {
+func TestSlowFrozenLeader(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		handler Handler

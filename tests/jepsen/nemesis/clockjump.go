@@ -11,7 +11,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/clock"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -35,7 +35,7 @@ func clockJumps() []Nemesis {
 func jumpClock(ctx context.Context, t *Target, leader int) (Harm, error) {
 	by, name := jumps[t.struck%len(jumps)], harness.PeerName(leader)
 	path, begun := fmt.Sprintf("clock/%d", t.Recorder.Now()), time.Now()
-	request := client.MetadataRequest{Path: path, DeleteAfterSeconds: new(uint64(deleteAfter.Seconds()))}
+	request := types.MetadataRequest{Path: path, DeleteAfterSeconds: new(uint64(deleteAfter.Seconds()))}
 	if _, err := t.Operator.PutMetadata(ctx, request); err != nil {
 		return Harm{}, err
 	}
@@ -47,7 +47,7 @@ func jumpClock(ctx context.Context, t *Target, leader int) (Harm, error) {
 	// The history must have these writes, because the audit logs do.
 	put := func(ctx context.Context) (err error) {
 		t.Recorder.Do(history.Op{Workload: "clock", F: "put", Peer: history.Anybody}, func(op *history.Op) {
-			var made client.ChangeAnswer
+			var made types.ChangeAnswer
 			if made, err = direct.Put(ctx, path, map[string]string{"v": "x"}, nil); err != nil {
 				op.Outcome, op.Error = history.Unknown, err.Error()
 				return
@@ -101,7 +101,7 @@ func (t *Target) checkVersionTimes(ctx context.Context, path string, begun time.
 func (t *Target) awaitSkewAlarm(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
-	isSkew := func(a client.Alarm) bool { return a.Kind == clock.Alarm }
+	isSkew := func(a types.Alarm) bool { return a.Kind == clock.Alarm }
 	return harness.Poll(ctx, func() error {
 		status, err := t.Operator.Status(ctx)
 		for _, p := range status.Peers {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
@@ -41,7 +42,7 @@ type errand struct {
 var (
 	traffic = errand{name: "traffic"}
 	rekey   = errand{name: "a rekey", do: func(ctx context.Context, _ *Target, ask *client.Client, id string, _ *process.Child) error {
-		return ask.Rekey(ctx, client.RekeyRequest{ID: id, Force: true})
+		return ask.Rekey(ctx, types.RekeyRequest{ID: id, Force: true})
 	}}
 	rotation = errand{name: "a rotation", do: func(ctx context.Context, _ *Target, ask *client.Client, _ string, _ *process.Child) error {
 		return ask.RotateKeys(ctx)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/secret"
@@ -62,8 +63,8 @@ func (t *Target) doors(ctx context.Context) (list []*door, done func(), err erro
 		}
 	}
 	exact := func(s string) secret.Pattern { return secret.Pattern{Kind: secret.Exact, Text: s} }
-	grant := func(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
-		answer, err := cl.PutPolicy(ctx, client.Policy{Name: "flood", Permissions: []string{"read"}, Path: exact(path), SPIFFEID: exact("spiffe://" + harness.TrustDomain + application)})
+	grant := func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
+		answer, err := cl.PutPolicy(ctx, types.Policy{Name: "flood", Permissions: []string{"read"}, Path: exact(path), SPIFFEID: exact("spiffe://" + harness.TrustDomain + application)})
 		return "grant", answer, err
 	}
 	if err := errors.Join(t.changed(ctx, t.Operator, path, write), t.changed(ctx, t.Operator, path, grant)); err != nil {
@@ -89,8 +90,8 @@ func (t *Target) doors(ctx context.Context) (list []*door, done func(), err erro
 	api := func(peer int) string { return t.APIs(peer)[0] }
 	metrics := func(peer int) string { return "http://" + t.Metrics(peer) }
 	err = errors.Join(
-		add("reads of an application", application, client.RouteSecretGet, `{"path":"`+path+`"}`, api),
-		add("questions for the status", harness.Superuser, client.RouteStatus, "", api),
+		add("reads of an application", application, types.RouteSecretGet, `{"path":"`+path+`"}`, api),
+		add("questions for the status", harness.Superuser, types.RouteStatus, "", api),
 		add("probes", "", "/livez", "", metrics))
 	return list, done, err
 }

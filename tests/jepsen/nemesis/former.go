@@ -17,7 +17,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -56,7 +56,7 @@ func attackAsFormerMember(ctx context.Context, t *Target) (Harm, error) {
 				t.awaitKeepers(ctx))
 		},
 	}
-	rekey := client.RekeyRequest{ID: newID(t)}
+	rekey := types.RekeyRequest{ID: newID(t)}
 	for _, step := range []func() error{
 		a.connect,
 		func() error { return down(t.Peer(learner)) },

@@ -20,7 +20,7 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -47,7 +47,7 @@ type attack struct {
 
 var errServed = errors.New("the peer did as it was told")
 
-const put = "POST " + client.RouteSecretPut + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\n"
+const put = "POST " + types.RouteSecretPut + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\n"
 
 // attacks continue until the connection ends, or until the peer refuses them.
 var attacks = []attack{
@@ -117,7 +117,7 @@ func reset(_ context.Context, c net.Conn) error {
 	framer := http2.NewFramer(out, c)
 	var block strings.Builder
 	encoder := hpack.NewEncoder(&block)
-	for _, f := range [][2]string{{":method", "POST"}, {":scheme", "https"}, {":authority", "nexus"}, {":path", client.RouteSecretList}} {
+	for _, f := range [][2]string{{":method", "POST"}, {":scheme", "https"}, {":authority", "nexus"}, {":path", types.RouteSecretList}} {
 		// The encoding must not depend on earlier requests.
 		if err := encoder.WriteField(hpack.HeaderField{Name: f[0], Value: f[1], Sensitive: true}); err != nil {
 			return err

@@ -13,7 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -127,7 +127,7 @@ func shows(svid *x509svid.SVID, bundle *x509bundle.Bundle) *http.Transport {
 func list(ctx context.Context, transport *http.Transport, api string) error {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, api+client.RouteSecretList, strings.NewReader(`{"prefix":""}`))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, api+types.RouteSecretList, strings.NewReader(`{"prefix":""}`))
 	if err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -60,7 +61,7 @@ func idle(ctx context.Context, t *Target) (Harm, error) {
 		}
 		clients, closers = append(clients, cl), append(closers, done)
 		// The client's write id will carry the index in this answer.
-		if _, err := cl.List(ctx, client.ListRequest{Prefix: "idle/"}); err != nil {
+		if _, err := cl.List(ctx, types.ListRequest{Prefix: "idle/"}); err != nil {
 			return h, err
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"filippo.io/age"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 	"github.com/spike-ha/spike-ha/seal"
@@ -173,7 +173,7 @@ func (t *Target) keepers() (list []*process.Child) {
 // reopen returns once a peer has keys. It uses the recovery shares when all peers answer and none
 // has keys. That can happen when another fault has stopped all peers while too few Keepers had
 // shares.
-func (t *Target) reopen(ctx context.Context, shares []client.RestoreRequest) error {
+func (t *Target) reopen(ctx context.Context, shares []types.RestoreRequest) error {
 	asking, done, err := t.Client(ctx, "/spike/pilot/role/restore")
 	if err != nil {
 		return err
@@ -206,7 +206,7 @@ func (t *Target) reopen(ctx context.Context, shares []client.RestoreRequest) err
 }
 
 // recovery returns the current recovery shares.
-func (t *Target) recovery(ctx context.Context) (list []client.RestoreRequest, err error) {
+func (t *Target) recovery(ctx context.Context) (list []types.RestoreRequest, err error) {
 	key, err := age.GenerateX25519Identity()
 	if err != nil {
 		return nil, err
@@ -216,9 +216,9 @@ func (t *Target) recovery(ctx context.Context) (list []client.RestoreRequest, er
 		return nil, err
 	}
 	defer done()
-	var files []client.RecoveryFile
+	var files []types.RecoveryFile
 	if err := harness.Poll(ctx, func() (err error) {
-		files, err = asking.Recover(ctx, client.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+		files, err = asking.Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
 		return err
 	}); err != nil {
 		return nil, err
@@ -232,7 +232,7 @@ func (t *Target) recovery(ctx context.Context) (list []client.RestoreRequest, er
 		if err != nil {
 			return nil, err
 		}
-		list = append(list, client.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return list, nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -27,43 +28,43 @@ type late struct {
 	code        secret.Code    // code of the refusal
 	// before creates a state in which the change is refused. ask requests it at another peer. after
 	// creates a state in which it would be possible.
-	before, ask, after func(context.Context, *client.Client, string) (f string, _ client.ChangeAnswer, _ error)
+	before, ask, after func(context.Context, *client.Client, string) (f string, _ types.ChangeAnswer, _ error)
 	there              bool // whether the secret can be read after the function after
 }
 
 func lates() []late {
 	none := secret.Version(0)
-	purge := func(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
+	purge := func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
 		answer, err := cl.Purge(ctx, path)
 		return "purge", answer, err
 	}
-	remove := func(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
+	remove := func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
 		answer, err := cl.Delete(ctx, path)
 		return "delete", answer, err
 	}
 	return []late{
-		{name: "purge", route: client.RouteSecretPurge, code: secret.CodeNotFound, ask: purge, after: write, there: true},
-		{name: "delete", route: client.WireSecrets + "?action=delete", body: map[string]any{"versions": []int{}}, code: secret.CodeNotFound, ask: remove, after: write, there: true},
-		{name: "undelete", route: client.WireSecrets + "?action=undelete", body: map[string]any{"versions": []int{}}, code: secret.CodeNotFound, before: write, after: remove,
-			ask: func(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
+		{name: "purge", route: types.RouteSecretPurge, code: secret.CodeNotFound, ask: purge, after: write, there: true},
+		{name: "delete", route: types.WireSecrets + "?action=delete", body: map[string]any{"versions": []int{}}, code: secret.CodeNotFound, ask: remove, after: write, there: true},
+		{name: "undelete", route: types.WireSecrets + "?action=undelete", body: map[string]any{"versions": []int{}}, code: secret.CodeNotFound, before: write, after: remove,
+			ask: func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
 				answer, err := cl.Undelete(ctx, path)
 				return "undelete", answer, err
 			}},
-		{name: "create", route: client.RouteSecretPut, body: map[string]any{"values": map[string]string{"v": "late"}, "expectedVersion": 0}, code: secret.CodeConflict, before: write, after: purge,
-			ask: func(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
+		{name: "create", route: types.RouteSecretPut, body: map[string]any{"values": map[string]string{"v": "late"}, "expectedVersion": 0}, code: secret.CodeConflict, before: write, after: purge,
+			ask: func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
 				answer, err := cl.Put(ctx, path, map[string]string{"v": "late"}, &none)
 				return "write", answer, err
 			}},
 	}
 }
 
-func write(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
+func write(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
 	answer, err := cl.Put(ctx, path, map[string]string{"v": "x"}, nil)
 	return "write", answer, err
 }
 
 // changed makes a change and records it, because the audit logs are compared with all changes.
-func (t *Target) changed(ctx context.Context, cl *client.Client, path string, do func(context.Context, *client.Client, string) (string, client.ChangeAnswer, error)) error {
+func (t *Target) changed(ctx context.Context, cl *client.Client, path string, do func(context.Context, *client.Client, string) (string, types.ChangeAnswer, error)) error {
 	if do == nil {
 		return nil
 	}
@@ -71,7 +72,7 @@ func (t *Target) changed(ctx context.Context, cl *client.Client, path string, do
 	defer cancel()
 	var err error
 	t.Recorder.Do(history.Op{Workload: "late", Key: path, Peer: history.Anybody, Expect: history.AnyVersion}, func(op *history.Op) {
-		var answer client.ChangeAnswer
+		var answer types.ChangeAnswer
 		op.F, answer, err = do(limit, cl, path)
 		op.Index, op.Version = answer.Index, int(answer.Version)
 		switch secret.CodeOf(err) {
@@ -141,7 +142,7 @@ func freezeAsked(ctx context.Context, t *Target, leader int) (Harm, error) {
 		}
 		requests, r.answer = append(requests, r), bufio.NewReader(r.conn)
 		// The answer shows that the peer has accepted the connection.
-		fmt.Fprintf(r.conn, "HEAD %s HTTP/1.1\r\nHost: nexus\r\n\r\n", client.RouteHealth)
+		fmt.Fprintf(r.conn, "HEAD %s HTTP/1.1\r\nHost: nexus\r\n\r\n", types.RouteHealth)
 		if _, err := http.ReadResponse(r.answer, &http.Request{Method: http.MethodHead}); err != nil {
 			return h, err
 		}

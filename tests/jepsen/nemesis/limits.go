@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -59,19 +60,19 @@ func limits() []Nemesis {
 // version, and deletes the newest one.
 func (t *Target) transactAtLimits(ctx context.Context) error {
 	place := fmt.Sprintf("limits/%d/", t.Recorder.Now())
-	var puts, deletes []client.Operation
+	var puts, deletes []types.Operation
 	for i, left := 0, mostVersions-1; i < mostOperations; i++ {
-		o := client.Operation{Op: "delete", Path: place + strconv.Itoa(i)}
+		o := types.Operation{Op: "delete", Path: place + strconv.Itoa(i)}
 		for v := secret.Version(1); v <= keptVersions && left > 0; v++ {
 			o.Versions = append(o.Versions, v)
 			left--
 		}
 		kept := uint32(keptVersions)
-		if _, err := t.Operator.PutMetadata(ctx, client.MetadataRequest{Path: o.Path, MaxVersions: &kept}); err != nil {
+		if _, err := t.Operator.PutMetadata(ctx, types.MetadataRequest{Path: o.Path, MaxVersions: &kept}); err != nil {
 			return err
 		}
 		deletes = append(deletes, o)
-		puts = append(puts, client.Operation{Op: "put", Path: o.Path, Values: secret.Values{"v": secret.Text("x")}})
+		puts = append(puts, types.Operation{Op: "put", Path: o.Path, Values: secret.Values{"v": secret.Text("x")}})
 	}
 	for range keptVersions {
 		if err := t.transact(ctx, "fill", puts); err != nil {
@@ -81,11 +82,11 @@ func (t *Target) transactAtLimits(ctx context.Context) error {
 	return t.transact(ctx, "empty", deletes)
 }
 
-func (t *Target) transact(ctx context.Context, f string, list []client.Operation) (err error) {
+func (t *Target) transact(ctx context.Context, f string, list []types.Operation) (err error) {
 	limit, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	t.Recorder.Do(history.Op{Workload: "limits", F: f, Peer: history.Anybody}, func(op *history.Op) {
-		var answer client.TransactAnswer
+		var answer types.TransactAnswer
 		if answer, err = t.Operator.Transact(limit, list...); err != nil {
 			op.Outcome, op.Error = history.Unknown, err.Error()
 			return
@@ -138,7 +139,7 @@ func narrowValues(ctx context.Context, t *Target, leader int) (Harm, error) {
 	last := uint64(0)
 	for i := range values {
 		path := fmt.Sprintf("narrow/%d/%d", t.Recorder.Now(), i)
-		err := t.changed(ctx, others, path, func(ctx context.Context, cl *client.Client, path string) (string, client.ChangeAnswer, error) {
+		err := t.changed(ctx, others, path, func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
 			answer, err := cl.Put(ctx, path, map[string]string{"v": strings.Repeat("x", size)}, nil)
 			last = max(last, answer.Index)
 			return "write", answer, err

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -45,7 +45,7 @@ func operations() []Nemesis {
 				failed = harness.Poll(whole, func() error {
 					limit, cancel := context.WithTimeout(whole, 15*time.Second)
 					defer cancel()
-					return t.Operator.Rekey(limit, client.RekeyRequest{ID: id, Force: true})
+					return t.Operator.Rekey(limit, types.RekeyRequest{ID: id, Force: true})
 				})
 			})
 			if err := down(t.Peer(leader)); err != nil {

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -60,7 +61,7 @@ func restoreKilled(ctx context.Context, t *Target) (Harm, error) {
 		return Harm{}, err
 	}
 	defer closing()
-	var done client.RestorePlan
+	var done types.RestorePlan
 	over := make(chan error, 1)
 	go func() {
 		var err error
@@ -81,7 +82,7 @@ func restoreKilled(ctx context.Context, t *Target) (Harm, error) {
 
 // plan plans a restore to an index that clients had reached some time ago. In one of three cases,
 // it chooses an index that an earlier restore has taken back.
-func (t *Target) plan(ctx context.Context) (plan client.RestorePlan, err error) {
+func (t *Target) plan(ctx context.Context) (plan types.RestorePlan, err error) {
 	then, _, err := t.applied(ctx)
 	if err != nil {
 		return plan, err
@@ -104,7 +105,7 @@ func (t *Target) plan(ctx context.Context) (plan client.RestorePlan, err error) 
 		return plan, err
 	}
 	err = harness.Poll(ctx, func() error {
-		plan, err = t.Operator.RestoreArchive(ctx, client.RestoreArchiveRequest{Index: then}, nil)
+		plan, err = t.Operator.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: then}, nil)
 		return err
 	})
 	return plan, err
@@ -129,7 +130,7 @@ func (t *Target) applied(ctx context.Context) (index, shipped uint64, err error)
 
 // restore carries out a plan. It is recorded as one operation, even with several attempts. The
 // first attempt asks one peer, which may be killed. Later attempts ask any peer.
-func (t *Target) restore(ctx context.Context, ask *client.Client, plan client.RestorePlan) (done client.RestorePlan, err error) {
+func (t *Target) restore(ctx context.Context, ask *client.Client, plan types.RestorePlan) (done types.RestorePlan, err error) {
 	limit := 5 * time.Second
 	t.Recorder.Do(history.Op{Workload: Operator, F: "restore", Peer: history.Anybody, In: strconv.FormatUint(plan.Index, 10)}, func(op *history.Op) {
 		err = harness.Poll(ctx, func() (err error) {
@@ -147,15 +148,15 @@ func (t *Target) restore(ctx context.Context, ask *client.Client, plan client.Re
 	return done, err
 }
 
-func confirm(ctx context.Context, ask *client.Client, plan client.RestorePlan, limit time.Duration) (client.RestorePlan, error) {
+func confirm(ctx context.Context, ask *client.Client, plan types.RestorePlan, limit time.Duration) (types.RestorePlan, error) {
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	return ask.RestoreArchive(limited, client.RestoreArchiveRequest{Confirm: plan.Code}, nil)
+	return ask.RestoreArchive(limited, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 }
 
 // once returns a check that repeats the confirmation, as after a lost answer. The second
 // confirmation must change nothing.
-func (t *Target) once(done client.RestorePlan) func(context.Context) error {
+func (t *Target) once(done types.RestorePlan) func(context.Context) error {
 	return func(ctx context.Context) error {
 		limit, cancel := context.WithTimeout(ctx, 30*time.Second)
 		defer cancel()

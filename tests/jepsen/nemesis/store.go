@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -99,7 +99,7 @@ func (t *Target) archived(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	var drill client.DrillAnswer
+	var drill types.DrillAnswer
 	if err := harness.Poll(ctx, func() (err error) { drill, err = t.Operator.DrillArchive(ctx); return err }); err != nil {
 		return fmt.Errorf("a drill of the archive could not be done: %w", err)
 	}
@@ -111,7 +111,7 @@ func (t *Target) archived(ctx context.Context) error {
 
 // shipped returns nil when a peer ships without an error, and reports that the archive reaches the
 // index.
-func shipped(s client.Status, index uint64) error {
+func shipped(s types.Status, index uint64) error {
 	failed := fmt.Errorf("nobody ships to the archive")
 	for _, p := range s.Peers {
 		if a := p.Archive; a != nil && a.Active {

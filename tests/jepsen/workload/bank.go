@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/jepsen/check"
@@ -37,12 +38,12 @@ func balanceOf(ctx context.Context, c *client.Client, i int) (b balance, err err
 }
 
 // put returns an operation that replaces the version v of an account.
-func put(i, amount int, v secret.Version) client.Operation {
-	return client.Operation{Op: "put", Path: account(i), Values: secret.Values{"v": secret.Text(strconv.Itoa(amount))}, ExpectedVersion: &v}
+func put(i, amount int, v secret.Version) types.Operation {
+	return types.Operation{Op: "put", Path: account(i), Values: secret.Values{"v": secret.Text(strconv.Itoa(amount))}, ExpectedVersion: &v}
 }
 
 // versions returns the versions that a transaction has made.
-func versions(answer client.TransactAnswer) string {
+func versions(answer types.TransactAnswer) string {
 	var list []string
 	for _, o := range answer.Operations {
 		list = append(list, strconv.Itoa(int(o.Version)))
@@ -109,7 +110,7 @@ func Bank() Workload {
 		Check: []check.Checker{check.Bank(accounts, accounts*deposit)},
 		Setup: func(ctx context.Context, p *Process) error {
 			op := p.do(ctx, history.Op{F: "setup"}, func(ctx context.Context, op *history.Op) error {
-				var all []client.Operation
+				var all []types.Operation
 				for i := range accounts {
 					all = append(all, put(i, deposit, 0))
 				}

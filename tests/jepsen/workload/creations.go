@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -99,7 +100,7 @@ func Creations() Workload {
 				}
 			}
 			next := 0
-			change := func(ctx context.Context, op history.Op, refused secret.Code, do func(context.Context, *client.Client) (client.ChangeAnswer, error)) {
+			change := func(ctx context.Context, op history.Op, refused secret.Code, do func(context.Context, *client.Client) (types.ChangeAnswer, error)) {
 				next = (next + 1) % lines
 				anybody, begun := *p, time.Now()
 				anybody.Peer, anybody.Attempt = history.Anybody, 5*time.Second
@@ -127,11 +128,11 @@ func Creations() Workload {
 					switch p.Random.IntN(5) {
 					case 0, 1:
 						value := p.unique()
-						change(ctx, history.Op{F: "create", Key: last, In: value}, secret.CodeConflict, func(ctx context.Context, cl *client.Client) (client.ChangeAnswer, error) {
+						change(ctx, history.Op{F: "create", Key: last, In: value}, secret.CodeConflict, func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
 							return cl.Put(ctx, path(last), map[string]string{"v": value, "mark": ValueMark}, &none)
 						})
 					case 2, 3:
-						change(ctx, history.Op{F: "purge", Key: last}, secret.CodeNotFound, func(ctx context.Context, cl *client.Client) (client.ChangeAnswer, error) {
+						change(ctx, history.Op{F: "purge", Key: last}, secret.CodeNotFound, func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
 							return cl.Purge(ctx, path(last))
 						})
 					default:

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
@@ -64,7 +65,7 @@ func Grants() Workload {
 					switch p.Random.IntN(12) {
 					case 0:
 						p.do(ctx, history.Op{F: "grant", Key: last}, func(ctx context.Context, op *history.Op) error {
-							answer, err := p.Client.PutPolicy(ctx, client.Policy{Name: last, Permissions: []string{"read"}, Path: exact(path),
+							answer, err := p.Client.PutPolicy(ctx, types.Policy{Name: last, Permissions: []string{"read"}, Path: exact(path),
 								SPIFFEID: exact("spiffe://" + harness.TrustDomain + app(last))})
 							op.Index = answer.Index
 							return err

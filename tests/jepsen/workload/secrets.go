@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/jepsen/check"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -81,7 +81,7 @@ func (p *Process) remove(ctx context.Context, key string) history.Op {
 }
 
 // changeVersion undeletes or destroys a version of a secret.
-func (p *Process) changeVersion(ctx context.Context, f, key string, v secret.Version, change func(context.Context, string, ...secret.Version) (client.ChangeAnswer, error)) {
+func (p *Process) changeVersion(ctx context.Context, f, key string, v secret.Version, change func(context.Context, string, ...secret.Version) (types.ChangeAnswer, error)) {
 	p.do(ctx, history.Op{F: f, Key: key, In: fmt.Sprint(v)}, func(ctx context.Context, op *history.Op) error {
 		answer, err := change(ctx, path(key), v)
 		if secret.CodeOf(err) == secret.CodeNotFound {
@@ -217,7 +217,7 @@ func Lists() Workload {
 func (p *Process) list(ctx context.Context, set string) {
 	p.do(ctx, history.Op{F: "list"}, func(ctx context.Context, op *history.Op) error {
 		var elements []string
-		for name, err := range p.Client.Names(ctx, client.ListRequest{Prefix: path(set), Limit: 10_000}) {
+		for name, err := range p.Client.Names(ctx, types.ListRequest{Prefix: path(set), Limit: 10_000}) {
 			if err != nil {
 				return err
 			}

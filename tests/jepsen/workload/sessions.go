@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/check"
@@ -19,7 +20,7 @@ func Sessions() Workload {
 	return Workload{Name: "sessions", PerPeer: 1, Kinds: []string{"read", "write"}, Final: "read", Check: []check.Checker{check.Sessions},
 		Setup: func(ctx context.Context, p *Process) error {
 			on := true
-			_, err := p.Client.PutSettings(ctx, client.SettingsRequest{IndexReads: &on})
+			_, err := p.Client.PutSettings(ctx, types.SettingsRequest{IndexReads: &on})
 			return err
 		},
 		New: func(p *Process, clients Clients) (step, final func(context.Context), err error) {

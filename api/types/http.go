@@ -1,9 +1,4 @@
-package client
-
-// What the routes have in common. Each route is beside the method that calls it.
-//
-// Native routes take a POST with a JSON object, except those marked GET and the streams. Names of
-// secrets are secret too, and a body does not end up in logs on the way, unlike a URL.
+package types
 
 // RoutesOfOperators is the prefix of the routes that even a drained peer answers.
 const RoutesOfOperators = "/v1/sys/"

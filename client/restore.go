@@ -1,0 +1,125 @@
+package client
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// maxRestoreLine bounds a line of the answer, in bytes. A plan with the longest names fits.
+const maxRestoreLine = 64 << 20
+
+// RestoreArchive plans a restore, or carries out a plan. progress, if not nil, receives the
+// progress.
+//
+// If a peer fails, the Client asks another one. A restore is never carried out twice under the
+// same code. CodeConflict means that the restore is impossible now, or that the plan is
+// outdated. Its Reason and message say more, and nothing was changed. After CodeUnknown, repeat
+// the call with the same code.
+//
+// With Only, the code is outdated once a selected secret has changed, also by the restore itself. Such
+// a restore may stop halfway, with the Reason "restore_incomplete" or with CodeUnknown. A new plan then
+// has the rest.
+func (c *Client) RestoreArchive(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (types.RestorePlan, error) {
+	body, err := secret.EncodeJSON(q)
+	if err != nil {
+		return types.RestorePlan{}, err
+	}
+	if progress == nil {
+		progress = func(types.RestoreLine) {}
+	}
+	patient, cancel := context.WithTimeout(ctx, c.cfg.Patience) // only for finding a peer that accepts it
+	defer cancel()
+	maybe, next := false, "ask again with the same code, which says whether it was done"
+	if q.Only != nil {
+		next = "make a new plan, which shows what is left to do"
+	}
+	for try := 0; ; try++ {
+		peer := c.peers[(int(c.prefer.Load())+try)%len(c.peers)]
+		plan, taken, err := c.restoreArchive(ctx, peer, body, progress)
+		if err == nil {
+			return plan, nil
+		}
+		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Reason == "restore_incomplete" {
+			return plan, err // its writes have outdated the code
+		}
+		maybe = maybe || q.Confirm != "" && taken || secret.CodeOf(err) == secret.CodeUnknown
+		switch secret.CodeOf(err) {
+		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeUnknown:
+		case secret.CodeConflict:
+			if maybe { // this peer changed nothing, but an earlier one may still do so
+				err = &secret.Error{Code: secret.CodeUnknown, Cause: err,
+					Message: "the outcome is unknown: another peer was at work on it and did not say how it ended; " + next}
+			}
+			return plan, err
+		default:
+			return plan, err
+		}
+		if ctx.Err() != nil || !pause(patient, try, len(c.peers)) {
+			if maybe {
+				err = &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: " + next, Cause: err}
+			}
+			return plan, unavailable(err)
+		}
+	}
+}
+
+// restoreArchive asks one peer. taken reports that the peer may have begun but did not report
+// the outcome.
+func (c *Client) restoreArchive(ctx context.Context, peer string, body []byte, progress func(types.RestoreLine)) (plan types.RestorePlan, taken bool, err error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	silent := time.AfterFunc(stalled, func() { cancel(errStalled) })
+	defer silent.Stop()
+	var sent atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, peer+types.RouteSnapshotRestore, bytes.NewReader(body))
+	if err != nil {
+		return plan, false, err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	request.GetBody = nil
+	response, err := c.http.Do(request)
+	if err != nil {
+		return plan, sent.Load(), describe(peer, err)
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		message, err := io.ReadAll(io.LimitReader(response.Body, 1<<20))
+		if err != nil {
+			return plan, true, describe(peer, err)
+		}
+		return plan, false, c.refusal(response.StatusCode, message)
+	}
+	lines := bufio.NewScanner(response.Body)
+	lines.Buffer(nil, maxRestoreLine)
+	for lines.Scan() {
+		silent.Reset(stalled)
+		var line types.RestoreLine
+		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
+			return plan, true, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+		}
+		switch {
+		case line.Plan != nil:
+			return *line.Plan, false, nil
+		case line.Failure != nil:
+			f := line.Failure
+			return plan, false, &secret.Error{Code: f.Code, Message: f.Message, Reason: f.Reason}
+		}
+		progress(line)
+	}
+	if err = lines.Err(); err == nil {
+		err = errors.New("the answer ended early")
+	}
+	return plan, true, describe(peer, err)
+}
