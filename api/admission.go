@@ -39,15 +39,15 @@ type admission struct {
 type limits struct {
 	all, each       int // running requests: in all, and of one identity
 	waiting, ofEach int // waiting requests: in all, and of one identity
-	patience        time.Duration
+	timeout         time.Duration
 }
 
 // With 256 running requests, 200 concurrent writers can fill the log's entries. One identity
 // gets a quarter of the places. Requests of operators have separate places: an operator who
 // examines an overload must not wait behind it.
 var (
-	requestLimits  = limits{all: 256, each: 64, waiting: 2048, ofEach: 512, patience: 2 * time.Second}
-	operatorLimits = limits{all: 128, each: 8, waiting: 64, ofEach: 16, patience: 2 * time.Second}
+	requestLimits  = limits{all: 256, each: 64, waiting: 2048, ofEach: 512, timeout: 2 * time.Second}
+	operatorLimits = limits{all: 128, each: 8, waiting: 64, ofEach: 16, timeout: 2 * time.Second}
 )
 
 var errOverloaded = secret.Errorf(secret.CodeOverloaded, "too many requests are under way; try again later or ask another peer")
@@ -74,7 +74,7 @@ func (a *admission) enter(ctx context.Context, who string) bool {
 	if t == nil {
 		return ok
 	}
-	timer := time.NewTimer(a.limits.patience)
+	timer := time.NewTimer(a.limits.timeout)
 	defer timer.Stop()
 	select {
 	case <-t.granted:
@@ -210,7 +210,7 @@ func (a *admission) load() (running, waiting int) {
 func (s *Server) admit(r *http.Request, who string) (leave func(), ok bool) {
 	a := s.requests
 	switch {
-	case forOperators(r) && s.role(r).Operates():
+	case forOperators(r) && s.role(r).IsOperator():
 		a = s.operators
 	case r.URL.EscapedPath() == types.RouteSecretWatch:
 		a = s.watches.admission
@@ -227,7 +227,7 @@ func (s *Server) admit(r *http.Request, who string) (leave func(), ok bool) {
 // forOperators reports whether r is for a route of operators. These routes must answer even if
 // the others do not.
 func forOperators(r *http.Request) bool {
-	return strings.HasPrefix(r.URL.EscapedPath(), types.RoutesOfOperators)
+	return strings.HasPrefix(r.URL.EscapedPath(), types.AdminRoutePrefix)
 }
 
 // role returns the role of the caller. A route of operators does not make an operator.

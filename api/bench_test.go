@@ -14,8 +14,8 @@ import (
 // BenchmarkRequest reads and writes a secret of 256 bytes at a single peer. The figures include
 // those of the client, which is in the same process.
 func BenchmarkRequest(b *testing.B) {
-	c := nodetest.Booted(b, nodetest.Options{Peers: 1})
-	h := httpClient(b, c, nodetest.Role("superuser"), false)
+	c := nodetest.NewBootstrapped(b, nodetest.Options{Peers: 1})
+	h := httpClient(b, c, nodetest.RolePath("superuser"), false)
 	ask := func(b *testing.B, route string, body []byte) {
 		response, err := h.Post(c.Address(0)+route, "application/json", bytes.NewReader(body))
 		if err != nil {

@@ -74,7 +74,7 @@ func (s *Server) cipher(json, stream http.HandlerFunc) http.HandlerFunc {
 func (s *Server) encryptJSON() http.HandlerFunc {
 	return wire(s, func(ctx context.Context, r store.Request, q wireEncrypt) (wireEncrypted, error) {
 		defer clear(q.Plaintext)
-		nonce, ciphertext, err := s.cfg.Store.EncryptWire(ctx, r, q.Plaintext)
+		nonce, ciphertext, err := s.cfg.Store.Encrypt(ctx, r, q.Plaintext)
 		if err != nil {
 			return wireEncrypted{}, err
 		}
@@ -88,7 +88,7 @@ func (s *Server) decryptJSON() http.HandlerFunc {
 		if q.Version != cipherVersion {
 			nonce = nil // an invalid nonce: the store refuses it, after it has authorised the caller
 		}
-		plain, err := s.cfg.Store.DecryptWire(ctx, r, nonce, q.Ciphertext)
+		plain, err := s.cfg.Store.Decrypt(ctx, r, nonce, q.Ciphertext)
 		if plain == nil {
 			plain = []byte{} // encoded as "", not null
 		}
@@ -107,7 +107,7 @@ const (
 
 func (s *Server) encryptStream(w http.ResponseWriter, r *http.Request) {
 	s.stream(w, r, maxPlaintext, func(request store.Request, body []byte) ([]byte, string, error) {
-		nonce, ciphertext, err := s.cfg.Store.EncryptWire(r.Context(), request, body)
+		nonce, ciphertext, err := s.cfg.Store.Encrypt(r.Context(), request, body)
 		if err != nil {
 			return nil, "", err
 		}
@@ -131,8 +131,8 @@ func (s *Server) decryptStream(w http.ResponseWriter, r *http.Request) {
 		}
 		// Ask the store in every case, so that a caller without the right to decrypt learns only
 		// that.
-		plain, err := s.cfg.Store.DecryptWire(r.Context(), request, nonce, ciphertext)
-		if code := secret.CodeOf(err); err != nil && code != secret.CodeUndecrypted && code != secret.CodeInvalid {
+		plain, err := s.cfg.Store.Decrypt(r.Context(), request, nonce, ciphertext)
+		if code := secret.CodeOf(err); err != nil && code != secret.CodeDecryptFailed && code != secret.CodeInvalid {
 			return nil, "", err
 		}
 		if err != nil && word == "" {

@@ -19,21 +19,21 @@ type outcome struct {
 }
 
 var outcomes = map[secret.Code]outcome{
-	secret.CodeInvalid:     {http.StatusBadRequest, http.StatusBadRequest, "api_bad_request"},
-	secret.CodeTooLarge:    {http.StatusRequestEntityTooLarge, http.StatusBadRequest, "api_bad_request"},
-	secret.CodeUndecrypted: {http.StatusBadRequest, http.StatusBadRequest, "api_bad_request"},
-	secret.CodeDenied:      {http.StatusForbidden, http.StatusUnauthorized, "access_unauthorized"},
-	secret.CodeNotFound:    {http.StatusNotFound, http.StatusNotFound, "api_not_found"},
-	secret.CodeConflict:    {http.StatusConflict, http.StatusBadRequest, "api_bad_request"},
-	secret.CodeSealed:      {http.StatusServiceUnavailable, http.StatusServiceUnavailable, "state_not_ready"},
-	secret.CodeUnavailable: {http.StatusServiceUnavailable, http.StatusServiceUnavailable, "state_not_ready"},
-	secret.CodeOverloaded:  {http.StatusTooManyRequests, http.StatusServiceUnavailable, "state_not_ready"},
-	secret.CodeUnknown:     {http.StatusGatewayTimeout, http.StatusServiceUnavailable, "state_not_ready"},
-	secret.CodeExpired:     {http.StatusGatewayTimeout, http.StatusServiceUnavailable, "state_not_ready"},
-	secret.CodeFull:        {http.StatusInsufficientStorage, http.StatusServiceUnavailable, "state_not_ready"},
+	secret.CodeInvalid:        {http.StatusBadRequest, http.StatusBadRequest, "api_bad_request"},
+	secret.CodeTooLarge:       {http.StatusRequestEntityTooLarge, http.StatusBadRequest, "api_bad_request"},
+	secret.CodeDecryptFailed:  {http.StatusBadRequest, http.StatusBadRequest, "api_bad_request"},
+	secret.CodeDenied:         {http.StatusForbidden, http.StatusUnauthorized, "access_unauthorized"},
+	secret.CodeNotFound:       {http.StatusNotFound, http.StatusNotFound, "api_not_found"},
+	secret.CodeConflict:       {http.StatusConflict, http.StatusBadRequest, "api_bad_request"},
+	secret.CodeSealed:         {http.StatusServiceUnavailable, http.StatusServiceUnavailable, "state_not_ready"},
+	secret.CodeUnavailable:    {http.StatusServiceUnavailable, http.StatusServiceUnavailable, "state_not_ready"},
+	secret.CodeOverloaded:     {http.StatusTooManyRequests, http.StatusServiceUnavailable, "state_not_ready"},
+	secret.CodeOutcomeUnknown: {http.StatusGatewayTimeout, http.StatusServiceUnavailable, "state_not_ready"},
+	secret.CodeExpired:        {http.StatusGatewayTimeout, http.StatusServiceUnavailable, "state_not_ready"},
+	secret.CodeFull:           {http.StatusInsufficientStorage, http.StatusServiceUnavailable, "state_not_ready"},
 	// Only clients that send SPIKE HA's own headers get these codes, so both protocols use the same
 	// statuses.
-	secret.CodeForgotten:     {http.StatusGone, http.StatusGone, "api_bad_request"},
+	secret.CodeCompacted:     {http.StatusGone, http.StatusGone, "api_bad_request"},
 	secret.CodeForeignToken:  {http.StatusPreconditionFailed, http.StatusPreconditionFailed, "api_bad_request"},
 	secret.CodeIndexRequired: {http.StatusPreconditionRequired, http.StatusPreconditionRequired, "api_bad_request"},
 	secret.CodeInternal:      {http.StatusInternalServerError, http.StatusInternalServerError, "api_internal_error"},
@@ -57,7 +57,7 @@ func (s *Server) sendFailure(w http.ResponseWriter, r store.Request, err error) 
 	s.logInternal(r.ID, e)
 	s.stamp(w, r)
 	retryAfter(w, o.native)
-	send(w, o.native, types.Failure{Code: e.Code, Message: e.Error(), Reason: e.Reason, Current: e.Current, Readable: e.Readable, Operation: e.Operation, Settled: e.Settled && r.Write.Retry, Request: r.ID})
+	send(w, o.native, types.ErrorResponse{Code: e.Code, Message: e.Error(), Reason: e.Reason, CurrentVersion: e.Current, ReadableVersions: e.Readable, Operation: e.Operation, Settled: e.Settled && r.WriteID.IsRetry, RequestID: r.ID})
 }
 
 // retryAfter tells clients when to retry. An election takes about a second.

@@ -75,10 +75,10 @@ func (s *Server) SetWatchLimits(all, each int) { s.watches = newWatches(limits{a
 
 // SetStreamDefaults replaces the limits on streams, and the longest times for a chunk and for
 // other requests. It affects the servers made until undo is called.
-func SetStreamDefaults(all, each int, patience, others time.Duration) (undo func()) {
-	l, p, r, w := streamLimits, streamPatience, readTimeout, writeTimeout
-	streamLimits, streamPatience, readTimeout, writeTimeout = limits{all: all, each: each}, patience, others, others
-	return func() { streamLimits, streamPatience, readTimeout, writeTimeout = l, p, r, w }
+func SetStreamDefaults(all, each int, timeout, others time.Duration) (undo func()) {
+	l, p, r, w := streamLimits, streamTimeout, readTimeout, writeTimeout
+	streamLimits, streamTimeout, readTimeout, writeTimeout = limits{all: all, each: each}, timeout, others, others
+	return func() { streamLimits, streamTimeout, readTimeout, writeTimeout = l, p, r, w }
 }
 
 // SetTimeouts replaces the server's timeouts. Call it before Serve.
@@ -101,7 +101,7 @@ func (s *Server) CountRequests() (own, others *atomic.Int64) {
 			own.Add(1)
 		}
 		w.Header().Set(types.HeaderIndex, "1")
-		send(w, http.StatusBadRequest, types.Failure{Code: secret.CodeInvalid})
+		send(w, http.StatusBadRequest, types.ErrorResponse{Code: secret.CodeInvalid})
 	})
 	return own, others
 }
@@ -112,5 +112,5 @@ const ParcelBytes = parcelBytes
 // SetConnections replaces the limits on open connections, in all and of each identity. Call it before
 // Serve.
 func (s *Server) SetConnections(all, each int) {
-	s.places = connlimit.Limits{All: all, Each: each}
+	s.places = connlimit.Limits{Total: all, PerIdentity: each}
 }

@@ -29,7 +29,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request) {
 	if err == nil && r.Method != http.MethodGet && r.Method != http.MethodHead {
 		w.Header().Set("Allow", "GET, HEAD")
 		s.stamp(w, request)
-		send(w, http.StatusMethodNotAllowed, types.Failure{Code: secret.CodeInvalid, Message: "this route takes GET or HEAD", Request: request.ID})
+		send(w, http.StatusMethodNotAllowed, types.ErrorResponse{Code: secret.CodeInvalid, Message: "this route takes GET or HEAD", RequestID: request.ID})
 		return
 	}
 	var status int
@@ -87,7 +87,7 @@ func healthStatus(h types.Health, rawQuery string) (int, error) {
 		return pick(statusRemoved, "removedcode")
 	case h.Draining: // has no replacement, so that balancers never send requests here
 		return http.StatusServiceUnavailable, nil
-	case !h.Formed || h.Current && !h.Initialised: // a peer that has just started may not know the key yet
+	case !h.Formed || h.Synced && !h.Initialized: // a peer that has just started may not know the key yet
 		return pick(http.StatusNotImplemented, "uninitcode")
 	case h.Sealed:
 		return pick(http.StatusServiceUnavailable, "sealedcode")

@@ -10,13 +10,13 @@ import (
 
 func TestHealthStatus(t *testing.T) {
 	t.Parallel()
-	fresh := types.Health{Formed: true, Current: true}
-	sealed := types.Health{Formed: true, Current: true, Initialised: true, Sealed: true, LeaderKnown: true}
-	leads := types.Health{Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true}
-	follows := types.Health{Formed: true, Current: true, Initialised: true, LeaderKnown: true}
-	removed := types.Health{Formed: true, Current: true, Initialised: true, Sealed: true, Removed: true}
-	drained := types.Health{Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true, Draining: true}
-	lost := types.Health{Formed: true, Current: true, Initialised: true}
+	fresh := types.Health{Formed: true, Synced: true}
+	sealed := types.Health{Formed: true, Synced: true, Initialized: true, Sealed: true, LeaderKnown: true}
+	leads := types.Health{Formed: true, Synced: true, Initialized: true, Leader: true, LeaderKnown: true}
+	follows := types.Health{Formed: true, Synced: true, Initialized: true, LeaderKnown: true}
+	removed := types.Health{Formed: true, Synced: true, Initialized: true, Sealed: true, Removed: true}
+	drained := types.Health{Formed: true, Synced: true, Initialized: true, Leader: true, LeaderKnown: true, Draining: true}
+	lost := types.Health{Formed: true, Synced: true, Initialized: true}
 	for _, c := range []struct {
 		health types.Health
 		query  string

@@ -72,11 +72,11 @@ func announce(w http.ResponseWriter) {
 // displays the JSON as HTML.
 func marshal(v any) ([]byte, error) {
 	switch answer := v.(type) {
-	case types.SecretAnswer:
+	case types.SecretResponse:
 		if body, ok := encodePlain(answer); ok {
 			return body, nil
 		}
-	case types.MetadataAnswer:
+	case types.MetadataResponse:
 		return encodeMetadata(answer)
 	case *wireMetadata:
 		return encodeWireMetadata(answer)

@@ -25,7 +25,7 @@ func (s *Server) list() http.HandlerFunc {
 			}
 			return sendList(s, w, r, request, "keys", names.Next, func() string {
 				end := `,"index":` + strconv.FormatUint(names.Index, 10)
-				if names.More {
+				if names.HasMore {
 					end += `,"more":true`
 				}
 				return end
@@ -41,7 +41,7 @@ func (s *Server) list() http.HandlerFunc {
 func (s *Server) listAll() http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		request, err := s.open(w, r)
-		request.Spike = true
+		request.SkipDeletedVersions = true
 		if err == nil {
 			err = parsed(w, r, s.cfg.BodyLimit, wireNullable, func(struct{}) error {
 				names, err := s.cfg.Store.ListAll(r.Context(), request)
@@ -73,7 +73,7 @@ func (s *Server) listPolicies() http.HandlerFunc {
 				return err
 			}
 			next := func(ctx context.Context, use func([]types.Policy)) (more bool, err error) {
-				err = s.cfg.Store.TakeTurn(ctx, request, func() {
+				err = s.cfg.Store.RunTimeSlice(ctx, request, func() {
 					some := make([]types.Policy, min(len(list), stepPolicies))
 					for i := range some {
 						some[i] = policyAnswer(list[i])
@@ -95,7 +95,7 @@ func (s *Server) listPolicies() http.HandlerFunc {
 const partBytes = 32 << 10
 
 // sendList answers with an object whose first field is a list. next calls use with the next elements,
-// like Next of store.Names. end returns the other fields, after the last element. The answer is encoded
+// like Next of store.NameIterator. end returns the other fields, after the last element. The answer is encoded
 // and sent in parts. Otherwise, long lists would take the memory and the time of other requests.
 //
 // If sendList returns an error, it has sent nothing. A later error aborts the answer.

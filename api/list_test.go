@@ -13,8 +13,8 @@ import (
 // Long lists are sent in parts. The client sees one list, on the native route and on SPIKE's.
 func TestListsAreSentInParts(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
-	cl, ctx := c.Client(nodetest.Role("superuser")), t.Context()
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
+	cl, ctx := c.Client(nodetest.RolePath("superuser")), t.Context()
 	var want []string
 	for folder := range 50 {
 		var puts []types.Operation
@@ -46,8 +46,8 @@ func TestListsAreSentInParts(t *testing.T) {
 	if err != nil || !slices.Equal(page.Keys, want) || page.More || page.Index == 0 {
 		t.Errorf("one page: %d names, more: %v, index %d, %v", len(page.Keys), page.More, page.Index, err)
 	}
-	var spike types.ListAnswer
-	if err := cl.Wire(ctx, types.WireSecrets, "list", struct{}{}, &spike); err != nil || !slices.Equal(spike.Keys, want) {
+	var spike types.ListResponse
+	if err := cl.CallSpike(ctx, types.SpikeRouteSecrets, "list", struct{}{}, &spike); err != nil || !slices.Equal(spike.Keys, want) {
 		t.Errorf("SPIKE's list: %d names, %v", len(spike.Keys), err)
 	}
 	var names []string

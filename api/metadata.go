@@ -15,8 +15,8 @@ import (
 const versionBytes = 104
 
 // encodeMetadata returns the bytes that encoding/json would write.
-func encodeMetadata(a types.MetadataAnswer) ([]byte, error) {
-	type general types.MetadataAnswer // unknown to marshal
+func encodeMetadata(a types.MetadataResponse) ([]byte, error) {
+	type general types.MetadataResponse // unknown to marshal
 	versions := a.Versions
 	a.Versions = versions[:0]
 	rest, err := marshal(general(a))

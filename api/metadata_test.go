@@ -30,7 +30,7 @@ func metadataOf(n int) store.Metadata {
 }
 
 // generalMetadata is an answer that marshal leaves to encoding/json.
-type generalMetadata types.MetadataAnswer
+type generalMetadata types.MetadataResponse
 
 func TestMetadataIsWhatJSONWrites(t *testing.T) {
 	t.Parallel()

@@ -18,31 +18,31 @@ import (
 
 func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 	st := s.cfg.Store
-	routes[types.RouteSecretPut] = post(s, func(ctx context.Context, r store.Request, q types.PutRequest) (types.ChangeAnswer, error) {
+	routes[types.RouteSecretPut] = post(s, func(ctx context.Context, r store.Request, q types.PutRequest) (types.ChangeResponse, error) {
 		if q.Values == nil {
-			return types.ChangeAnswer{}, errNoValues
+			return types.ChangeResponse{}, errNoValues
 		}
 		if err := q.Values.SetBinary(q.Binary); err != nil {
-			return types.ChangeAnswer{}, err
+			return types.ChangeResponse{}, err
 		}
 		return changed(st.PutSecret(ctx, r, q.Path, q.Values, q.ExpectedVersion))
 	})
-	routes[types.RouteSecretGet] = post(s, func(ctx context.Context, r store.Request, q types.GetRequest) (types.SecretAnswer, error) {
+	routes[types.RouteSecretGet] = post(s, func(ctx context.Context, r store.Request, q types.GetRequest) (types.SecretResponse, error) {
 		v, err := st.GetSecret(ctx, r, q.Path, q.Version)
-		return types.SecretAnswer{Values: v.JSON, Binary: v.Binary, Version: v.Version, Created: v.Created, Index: v.Index}, err
+		return types.SecretResponse{Values: v.JSON, Binary: v.Binary, Version: v.Version, Created: v.Created, Index: v.Index}, err
 	})
 	routes[types.RouteSecretList] = s.list()
 	routes[types.RouteSecretDelete] = s.changeVersions(st.DeleteVersions)
 	routes[types.RouteSecretUndelete] = s.changeVersions(st.UndeleteVersions)
 	routes[types.RouteSecretDestroy] = s.changeVersions(st.DestroyVersions)
-	routes[types.RouteSecretPurge] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeAnswer, error) {
+	routes[types.RouteSecretPurge] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeResponse, error) {
 		return changed(st.PurgeSecret(ctx, r, q.Path))
 	})
-	routes[types.RouteSecretMetadata] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.MetadataAnswer, error) {
+	routes[types.RouteSecretMetadata] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.MetadataResponse, error) {
 		m, err := st.GetMetadata(ctx, r, q.Path, 0)
 		return metadataAnswer(m), err
 	})
-	routes[types.RouteMetadataPut] = post(s, func(ctx context.Context, r store.Request, q types.MetadataRequest) (types.ChangeAnswer, error) {
+	routes[types.RouteMetadataPut] = post(s, func(ctx context.Context, r store.Request, q types.MetadataRequest) (types.ChangeResponse, error) {
 		change := store.MetadataChange{MaxVersions: q.MaxVersions, CASRequired: q.CASRequired, Custom: q.Custom}
 		if q.DeleteAfterSeconds != nil {
 			after := time.Duration(min(*q.DeleteAfterSeconds, fsm.MaxDeleteAfter+1)) * time.Second // one too many is enough for a refusal
@@ -50,62 +50,62 @@ func (s *Server) nativeRoutes(routes map[string]http.HandlerFunc) {
 		}
 		return changed(st.PutMetadata(ctx, r, q.Path, change))
 	})
-	routes[types.RouteSecretTransact] = post(s, func(ctx context.Context, r store.Request, q types.TransactRequest) (types.TransactAnswer, error) {
+	routes[types.RouteSecretTransact] = post(s, func(ctx context.Context, r store.Request, q types.TransactRequest) (types.TransactResponse, error) {
 		ops, err := operations(q.Operations)
 		if err != nil {
-			return types.TransactAnswer{}, err
+			return types.TransactResponse{}, err
 		}
 		done, err := st.Transact(ctx, r, ops)
 		if err != nil {
-			return types.TransactAnswer{}, err
+			return types.TransactResponse{}, err
 		}
-		answer := types.TransactAnswer{Index: done.Index, Operations: make([]types.OperationAnswer, len(done.Operations))}
+		answer := types.TransactResponse{Index: done.Index, Operations: make([]types.OperationResult, len(done.Operations))}
 		for i, o := range done.Operations {
-			answer.Operations[i] = types.OperationAnswer{Op: q.Operations[i].Op, Path: q.Operations[i].Path, Version: o.Version, Versions: o.Versions}
+			answer.Operations[i] = types.OperationResult{Op: q.Operations[i].Op, Path: q.Operations[i].Path, Version: o.Version, Versions: o.Versions}
 		}
 		return answer, nil
 	})
 	routes[types.RouteSecretWatch] = s.watch()
-	routes[types.RoutePolicyPut] = post(s, func(ctx context.Context, r store.Request, q types.Policy) (types.ChangeAnswer, error) {
+	routes[types.RoutePolicyPut] = post(s, func(ctx context.Context, r store.Request, q types.Policy) (types.ChangeResponse, error) {
 		permissions, err := secret.ParsePermissions(q.Permissions)
 		if err != nil { // only callers that may write policies see this error
-			return types.ChangeAnswer{}, st.RefusePolicy(ctx, r, q.Name, err)
+			return types.ChangeResponse{}, st.RejectInvalidPolicy(ctx, r, q.Name, err)
 		}
 		return changed(st.PutPolicy(ctx, r, secret.Policy{Name: q.Name, SPIFFEID: q.SPIFFEID, Path: q.Path, Permissions: permissions}))
 	})
-	routes[types.RoutePolicyGet] = post(s, func(ctx context.Context, r store.Request, q types.NameRequest) (types.Policy, error) {
+	routes[types.RoutePolicyGet] = post(s, func(ctx context.Context, r store.Request, q types.PolicyNameRequest) (types.Policy, error) {
 		p, err := st.GetPolicy(ctx, r, q.Name)
 		return policyAnswer(p), err
 	})
-	routes[types.RoutePolicyDelete] = post(s, func(ctx context.Context, r store.Request, q types.NameRequest) (types.ChangeAnswer, error) {
+	routes[types.RoutePolicyDelete] = post(s, func(ctx context.Context, r store.Request, q types.PolicyNameRequest) (types.ChangeResponse, error) {
 		return changed(st.DeletePolicy(ctx, r, q.Name))
 	})
 	routes[types.RoutePolicyList] = s.listPolicies()
-	routes[types.RoutePolicyCheck] = post(s, func(ctx context.Context, r store.Request, q types.RightsRequest) (types.RightsAnswer, error) {
+	routes[types.RoutePolicyCheck] = post(s, func(ctx context.Context, r store.Request, q types.RightsRequest) (types.RightsResponse, error) {
 		who := r.Caller
 		if q.SPIFFEID != "" {
 			id, err := spiffeid.FromString(q.SPIFFEID)
 			if err != nil {
-				return types.RightsAnswer{}, secret.Invalid("spiffeId", "this is not a SPIFFE id")
+				return types.RightsResponse{}, secret.Invalid("spiffeId", "this is not a SPIFFE id")
 			}
 			who = s.cfg.Domains.ParseCaller(id.TrustDomain().Name(), id.Path())
 		}
-		rights, err := st.Rights(ctx, r, who, q.Path)
-		answer := types.RightsAnswer{SPIFFEID: who.ID, Role: string(who.Role), Rights: make([]types.Right, len(rights))}
+		rights, err := st.EffectivePermissions(ctx, r, who, q.Path)
+		answer := types.RightsResponse{SPIFFEID: who.ID, Role: string(who.Role), Rights: make([]types.Right, len(rights))}
 		for i, right := range rights {
-			answer.Rights[i] = types.Right{Permission: right.Permission.String(), By: right.By}
+			answer.Rights[i] = types.Right{Permission: right.Permission.String(), GrantedBy: right.GrantedBy}
 		}
 		return answer, err
 	})
-	routes[types.RouteQuotaPut] = post(s, func(ctx context.Context, r store.Request, q types.Quota) (types.ChangeAnswer, error) {
+	routes[types.RouteQuotaPut] = post(s, func(ctx context.Context, r store.Request, q types.Quota) (types.ChangeResponse, error) {
 		return changed(st.PutQuota(ctx, r, store.Quota{Prefix: q.Path, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}))
 	})
-	routes[types.RouteQuotaDelete] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeAnswer, error) {
+	routes[types.RouteQuotaDelete] = post(s, func(ctx context.Context, r store.Request, q types.PathRequest) (types.ChangeResponse, error) {
 		return changed(st.DeleteQuota(ctx, r, q.Path))
 	})
-	routes[types.RouteQuotaList] = post(s, func(ctx context.Context, r store.Request, _ struct{}) (types.QuotasAnswer, error) {
+	routes[types.RouteQuotaList] = post(s, func(ctx context.Context, r store.Request, _ struct{}) (types.QuotasResponse, error) {
 		list, err := st.ListQuotas(ctx, r)
-		answer := types.QuotasAnswer{Quotas: make([]types.QuotaStatus, len(list))}
+		answer := types.QuotasResponse{Quotas: make([]types.QuotaStatus, len(list))}
 		for i, q := range list {
 			answer.Quotas[i] = types.QuotaStatus{Quota: types.Quota{Path: q.Prefix, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}, Bytes: q.UsedBytes, Secrets: q.UsedSecrets}
 		}
@@ -152,11 +152,11 @@ var (
 
 // changeVersions returns the handler of delete, undelete or destroy.
 func (s *Server) changeVersions(
-	change func(context.Context, store.Request, string, []secret.Version) (store.Changed, error),
+	change func(context.Context, store.Request, string, []secret.Version) (store.WriteResult, error),
 ) http.HandlerFunc {
-	return post(s, func(ctx context.Context, r store.Request, q types.VersionsRequest) (types.ChangeAnswer, error) {
+	return post(s, func(ctx context.Context, r store.Request, q types.VersionsRequest) (types.ChangeResponse, error) {
 		if q.Versions != nil && len(q.Versions) == 0 {
-			return types.ChangeAnswer{}, errNoVersions
+			return types.ChangeResponse{}, errNoVersions
 		}
 		return changed(change(ctx, r, q.Path, q.Versions))
 	})
@@ -172,7 +172,7 @@ func (s *Server) begin(w http.ResponseWriter, r *http.Request, method string) (s
 	case r.Method != method:
 		w.Header().Set("Allow", method)
 		s.stamp(w, request)
-		send(w, http.StatusMethodNotAllowed, types.Failure{Code: secret.CodeInvalid, Message: "this route takes " + method, Request: request.ID})
+		send(w, http.StatusMethodNotAllowed, types.ErrorResponse{Code: secret.CodeInvalid, Message: "this route takes " + method, RequestID: request.ID})
 	case r.URL.RawQuery != "":
 		s.sendFailure(w, request, secret.Invalid("query", "native routes take none; write it into the body"))
 	case method == http.MethodGet && r.ContentLength != 0:
@@ -234,7 +234,7 @@ func (s *Server) action(action admin.Action) http.HandlerFunc {
 		}
 		var body []byte
 		defer func() { clear(body) }()
-		answer, err := action.Answer(r.Context(), request, func(q any) (err error) {
+		answer, err := action.Handle(r.Context(), request, func(q any) (err error) {
 			if body, err = readBody(w, r, s.cfg.BodyLimit); err != nil {
 				return err
 			}
@@ -288,8 +288,8 @@ func (s *Server) get(operation func(context.Context, store.Request) (int, any, e
 	}
 }
 
-func changed(c store.Changed, err error) (types.ChangeAnswer, error) {
-	return types.ChangeAnswer{Version: c.Version, Versions: c.Versions, Index: c.Index}, err
+func changed(c store.WriteResult, err error) (types.ChangeResponse, error) {
+	return types.ChangeResponse{Version: c.Version, Versions: c.Versions, Index: c.Index}, err
 }
 
 func operations(list []types.Operation) ([]store.Op, error) {
@@ -300,24 +300,24 @@ func operations(list []types.Operation) ([]store.Op, error) {
 	for i, o := range list {
 		switch {
 		case o.Op == string(store.OpPut) && o.Values == nil:
-			return nil, store.OfOperation(i+1, errNoValues)
+			return nil, store.WithOpIndex(i+1, errNoValues)
 		case o.Versions != nil && len(o.Versions) == 0:
-			return nil, store.OfOperation(i+1, errNoVersions)
+			return nil, store.WithOpIndex(i+1, errNoVersions)
 		}
 		if err := o.Values.SetBinary(o.Binary); err != nil {
-			return nil, store.OfOperation(i+1, err)
+			return nil, store.WithOpIndex(i+1, err)
 		}
-		ops[i] = store.Op{Kind: store.OpKind(o.Op), Path: o.Path, Values: o.Values, Versions: o.Versions, Expect: o.ExpectedVersion}
+		ops[i] = store.Op{Kind: store.OpKind(o.Op), Path: o.Path, Values: o.Values, Versions: o.Versions, ExpectedVersion: o.ExpectedVersion}
 	}
 	return ops, nil
 }
 
-func metadataAnswer(m store.Metadata) types.MetadataAnswer {
-	answer := types.MetadataAnswer{CurrentVersion: m.Current, OldestVersion: m.Oldest, Created: m.Created, Updated: m.Updated,
+func metadataAnswer(m store.Metadata) types.MetadataResponse {
+	answer := types.MetadataResponse{CurrentVersion: m.Current, OldestVersion: m.Oldest, Created: m.Created, Updated: m.Updated,
 		MaxVersions: m.MaxVersions, CASRequired: m.CASRequired, DeleteAfterSeconds: uint64(m.DeleteAfter / time.Second), Custom: m.Custom,
-		Versions: make([]types.VersionAnswer, len(m.Versions)), Index: m.Index}
+		Versions: make([]types.VersionInfo, len(m.Versions)), Index: m.Index}
 	for i, v := range m.Versions {
-		answer.Versions[i] = types.VersionAnswer{Version: v.Version, Created: v.Created, Destroyed: v.Destroyed}
+		answer.Versions[i] = types.VersionInfo{Version: v.Version, Created: v.Created, Destroyed: v.Destroyed}
 		answer.Versions[i].Deleted, answer.Versions[i].Expires = known(v.Deleted), known(v.Expires)
 	}
 	return answer
@@ -333,7 +333,7 @@ func known(t time.Time) *time.Time {
 }
 
 func settingsAnswer(s store.Settings) types.Settings {
-	return types.Settings{MaxVersions: s.MaxVersions, StateLimitBytes: s.StateLimitBytes, WireRecovery: s.WireRecovery, IndexReads: s.IndexReads, Index: s.Index,
+	return types.Settings{MaxVersions: s.MaxVersions, StateLimitBytes: s.StateLimitBytes, SpikeRecovery: s.SpikeRecovery, IndexReads: s.IndexReads, Index: s.Index,
 		ArchiveSnapshotSeconds: s.ArchiveSnapshotSeconds, ArchiveDrillSeconds: s.ArchiveDrillSeconds, Retention: types.Retention(s.Retention)}
 }
 

@@ -79,7 +79,7 @@ func (a *alone) hold(t *testing.T, config *tls.Config, route string) (release fu
 	fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", route)
 	select {
 	case <-a.recorder.held:
-	case <-time.After(nodetest.Patience):
+	case <-time.After(nodetest.Timeout):
 		t.Fatal("the request writes no record")
 	}
 	release = sync.OnceFunc(func() { close(wait) })
@@ -89,7 +89,7 @@ func (a *alone) hold(t *testing.T, config *tls.Config, route string) (release fu
 
 type noKeys struct{ store.Keys }
 
-func (noKeys) Sealed() bool                       { return true }
+func (noKeys) IsSealed() bool                     { return true }
 func (noKeys) EncryptName(string) (string, error) { return "", nil }
 
 func (noKeys) HashPath(string) (string, error) {
@@ -117,7 +117,7 @@ func source(t *testing.T, a *devca.Authority, path string) *identity.Source {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := identity.Open(context.Background(), identity.Options{Socket: socket, Timeout: nodetest.Patience})
+	s, err := identity.Open(context.Background(), identity.Options{Socket: socket, Timeout: nodetest.Timeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,26 +131,26 @@ func newAlone(t *testing.T, prepare func(*api.Server)) *alone {
 }
 
 // newAloneOn is newAlone with a given counter of freezes.
-func newAloneOn(t *testing.T, still *freeze.Counter, prepare func(*api.Server)) *alone {
+func newAloneOn(t *testing.T, still *freeze.Detector, prepare func(*api.Server)) *alone {
 	t.Helper()
-	authority := newAuthority(t, nodetest.Domain)
-	domain := []string{nodetest.Domain}
+	authority := newAuthority(t, nodetest.TrustDomain)
+	domain := []string{nodetest.TrustDomain}
 	records := &recorder{held: make(chan struct{})}
-	st := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: noKeys{}, Recorder: records, Logger: slog.New(slog.DiscardHandler)})
-	operators := admin.New(admin.Config{Door: st, Custody: struct{ admin.Custody }{}, Backup: struct{ admin.Backup }{}, Members: struct{ admin.Members }{}, Auditor: struct{ admin.Auditor }{}})
+	st := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: noKeys{}, AuditLog: records, Logger: slog.New(slog.DiscardHandler)})
+	operators := admin.New(admin.Config{Store: st, KeyManager: struct{ admin.KeyManager }{}, Backup: struct{ admin.Backup }{}, Members: struct{ admin.Members }{}, AuditSearcher: struct{ admin.AuditSearcher }{}})
 	server := api.New(api.Config{Store: st, Admin: operators, Domains: secret.TrustDomains{Nexus: domain, Pilot: domain}, Logger: slog.New(slog.DiscardHandler), Still: still,
 		Health: func() types.Health {
-			return types.Health{Peer: "alone", Formed: true, Current: true, Initialised: true, Leader: true, LeaderKnown: true}
+			return types.Health{Peer: "alone", Formed: true, Synced: true, Initialized: true, Leader: true, LeaderKnown: true}
 		}})
 	if prepare != nil {
 		prepare(server)
 	}
 	l := nodetest.Listen(t, "127.0.0.1:0")
 	done := make(chan error, 1)
-	config := source(t, authority, "/spike/nexus/alone").Server(nodetest.Anyone, "h2", "http/1.1")
+	config := source(t, authority, "/spike/nexus/alone").Server(nodetest.AllowAnyID, "h2", "http/1.1")
 	go func() { done <- server.Serve(l, config) }()
 	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), nodetest.Patience)
+		ctx, cancel := context.WithTimeout(context.Background(), nodetest.Timeout)
 		defer cancel()
 		if err := errors.Join(server.Shutdown(ctx), <-done); err != nil {
 			t.Error(err)
@@ -183,7 +183,7 @@ func refused(t *testing.T, address, what string, config *tls.Config) {
 	defer conn.Close()
 	// In TLS 1.3, the client completes its handshake before the server has checked its certificate.
 	// It learns of a refusal at its first read.
-	conn.SetDeadline(time.Now().Add(nodetest.Patience))
+	conn.SetDeadline(time.Now().Add(nodetest.Timeout))
 	fmt.Fprintf(conn, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", types.RouteHealth)
 	if response, err := http.ReadResponse(bufio.NewReader(conn), nil); err == nil {
 		t.Errorf("%s: answered with %s", what, response.Status)
@@ -207,7 +207,7 @@ func TestInvariant9Connections(t *testing.T) {
 	refused(t, a.address, "an expired SVID", expired)
 	foreign, _ := issued(t, newAuthority(t, "other.org"), path, time.Hour)
 	refused(t, a.address, "another trust domain", foreign)
-	namesake, _ := issued(t, newAuthority(t, nodetest.Domain), path, time.Hour)
+	namesake, _ := issued(t, newAuthority(t, nodetest.TrustDomain), path, time.Hour)
 	refused(t, a.address, "another authority that calls itself the same", namesake)
 	for version, name := range map[uint16]string{tls.VersionTLS10: "TLS 1.0", tls.VersionTLS11: "TLS 1.1"} {
 		old := good.Clone()
@@ -311,7 +311,7 @@ func TestInvariant9ConnectionOutlivesSVID(t *testing.T) {
 // until then.
 func TestClientOutlivesItsSVID(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	ctx := t.Context()
 	calls := map[string]func(*client.Client) error{
 		"read":   func(c *client.Client) error { _, err := c.List(ctx, types.ListRequest{}); return err },
@@ -328,11 +328,11 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 	for name, call := range calls {
 		var end atomic.Pointer[time.Time]
 		config := &tls.Config{InsecureSkipVerify: true, GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			fresh, svid := issued(t, c.Authority, nodetest.Role("superuser"), 4*time.Second)
+			fresh, svid := issued(t, c.Authority, nodetest.RolePath("superuser"), 4*time.Second)
 			end.Store(&svid.Certificates[0].NotAfter)
 			return &fresh.Certificates[0], nil
 		}}
-		app, err := client.New(client.Config{Addresses: c.Addresses(), TLS: config, Patience: nodetest.Patience})
+		app, err := client.New(client.Config{Addresses: c.Addresses(), TLS: config, Timeout: nodetest.Timeout})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -355,8 +355,8 @@ func TestClientOutlivesItsSVID(t *testing.T) {
 // timeouts. Other clients are not affected.
 func TestStalledClientsAreDisconnected(t *testing.T) {
 	t.Parallel()
-	const patience = 2 * time.Second // also for a handshake, on a busy machine
-	a := newAlone(t, func(s *api.Server) { s.SetTimeouts(patience, 2*patience, 2*patience, patience) })
+	const timeout = 2 * time.Second // also for a handshake, on a busy machine
+	a := newAlone(t, func(s *api.Server) { s.SetTimeouts(timeout, 2*timeout, 2*timeout, timeout) })
 	config, _ := issued(t, a.authority, "/workload/web", time.Hour)
 	for name, sent := range map[string]string{
 		"nothing":          "",
@@ -381,7 +381,7 @@ func TestStalledClientsAreDisconnected(t *testing.T) {
 			}
 			defer conn.Close()
 			io.WriteString(conn, sent)
-			conn.SetReadDeadline(time.Now().Add(nodetest.Patience))
+			conn.SetReadDeadline(time.Now().Add(nodetest.Timeout))
 			if _, err := io.Copy(io.Discard, conn); errors.Is(err, os.ErrDeadlineExceeded) {
 				t.Fatal("the connection is still open")
 			}
@@ -472,7 +472,7 @@ func TestStalledBodiesHoldNoSlot(t *testing.T) {
 			t.Fatalf("beside %d slow requests: %s", len(held), response.Status)
 		}
 	}
-	held[0].SetReadDeadline(time.Now().Add(nodetest.Patience))
+	held[0].SetReadDeadline(time.Now().Add(nodetest.Timeout))
 	response, err := http.ReadResponse(bufio.NewReader(held[0]), nil)
 	if err != nil || response.StatusCode != http.StatusTooManyRequests || !response.Close {
 		t.Errorf("the oldest slow request: %v, %v", response, err)
@@ -512,7 +512,7 @@ func TestConnections(t *testing.T) {
 	dial(web)
 	dial(operator)
 	dial(db)
-	first.SetReadDeadline(time.Now().Add(nodetest.Patience))
+	first.SetReadDeadline(time.Now().Add(nodetest.Timeout))
 	if _, err := first.Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Error("the longest idle connection is still open")
 	}
@@ -530,7 +530,7 @@ func TestRequestLimits(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { conn.Close() })
-		conn.SetDeadline(time.Now().Add(nodetest.Patience))
+		conn.SetDeadline(time.Now().Add(nodetest.Timeout))
 		go func() {
 			io.WriteString(conn, request)
 			if rest != nil {
@@ -602,11 +602,11 @@ func TestNativeSealed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		var failure types.Failure
+		var failure types.ErrorResponse
 		err = json.NewDecoder(response.Body).Decode(&failure)
 		response.Body.Close()
 		if err != nil || response.StatusCode != http.StatusServiceUnavailable || failure.Code != secret.CodeSealed ||
-			response.Header.Get("Retry-After") != "1" || failure.Request != response.Header.Get(types.HeaderRequestID) {
+			response.Header.Get("Retry-After") != "1" || failure.RequestID != response.Header.Get(types.HeaderRequestID) {
 			t.Errorf("%s: %s %+v %v", route, response.Status, failure, err)
 		}
 	}
@@ -749,7 +749,7 @@ func FuzzParseWriteID(f *testing.F) {
 		}
 		id, index, _ := strings.Cut(s, ".")
 		index, retry := strings.CutSuffix(index, types.WriteIDRetry)
-		if w.ID == ([16]byte{}) || w.Retry != retry || retry && w.Index == 0 || fmt.Sprintf("%x", w.ID) != strings.ToLower(id) || fmt.Sprint(w.Index) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
+		if w.ID == ([16]byte{}) || w.IsRetry != retry || retry && w.Index == 0 || fmt.Sprintf("%x", w.ID) != strings.ToLower(id) || fmt.Sprint(w.Index) != strings.TrimLeft(index[:len(index)-1], "0")+index[len(index)-1:] {
 			t.Fatalf("%q was read as %+v", s, w)
 		}
 	})
@@ -769,7 +769,7 @@ func FuzzParseKey(f *testing.F) {
 			}
 			return
 		}
-		if !w.Keyed || len(key) == 0 || len(key) > 128 || strings.Trim(key, "\x00\x7f") != key {
+		if !w.IsIdempotencyKey || len(key) == 0 || len(key) > 128 || strings.Trim(key, "\x00\x7f") != key {
 			t.Fatalf("%q was read as %+v", key, w)
 		}
 		if other, err := api.ParseKey("x"+key, []string{index}); err == nil && other.ID == w.ID {

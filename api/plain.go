@@ -99,7 +99,7 @@ func (p *plain) values(values secret.Values) bool {
 
 // encodePlain returns the JSON of an answer without bytes. Its values must be compact JSON, as the store
 // returns them.
-func encodePlain(a types.SecretAnswer) ([]byte, bool) {
+func encodePlain(a types.SecretResponse) ([]byte, bool) {
 	if len(a.Values) == 0 || len(a.Binary) > 0 {
 		return nil, false
 	}

@@ -21,7 +21,7 @@ import (
 var (
 	plainGet = types.GetRequest{Path: "tenants/acme/db/creds"}
 	plainPut = types.PutRequest{Path: "tenants/acme/db/creds", Values: secret.Texts(map[string]string{"user": "app", "password": strings.Repeat("x", 256)})}
-	plainGot = types.SecretAnswer{Values: json.RawMessage(`{"password":"x","user":"app"}`), Version: 3, Created: time.Unix(1, 2).UTC(), Index: 4}
+	plainGot = types.SecretResponse{Values: json.RawMessage(`{"password":"x","user":"app"}`), Version: 3, Created: time.Unix(1, 2).UTC(), Index: 4}
 )
 
 // The requests that clients send most, and the answers, do not pass through encoding/json. That would take
@@ -103,11 +103,11 @@ func FuzzPlainAnswers(f *testing.F) {
 		if err != nil {
 			return
 		}
-		answer := types.SecretAnswer{Version: secret.Version(version), Created: time.Unix(0, created).UTC(), Index: index}
+		answer := types.SecretResponse{Version: secret.Version(version), Created: time.Unix(0, created).UTC(), Index: index}
 		if answer.Values, answer.Binary, err = secret.ParsePlaintext(stored); err != nil {
 			t.Fatal(err)
 		}
-		type unknown types.SecretAnswer // has no plain form
+		type unknown types.SecretResponse // has no plain form
 		got, err := api.Marshal(answer)
 		want, generalErr := api.Marshal(unknown(answer))
 		if err != nil || generalErr != nil || !bytes.Equal(got, want) {

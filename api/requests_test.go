@@ -24,14 +24,16 @@ func TestUsualRequestsAvoidNetHTTP(t *testing.T) {
 	}
 	defer c.Close()
 	usual := map[string]func(){
-		"get":       func() { c.Get(t.Context(), "a/b", 0) },
-		"put":       func() { c.Put(t.Context(), "a/b", map[string]string{"k": "v"}, new(secret.Version)) },
-		"delete":    func() { c.Delete(t.Context(), "a/b") },
-		"list":      func() { c.List(t.Context(), types.ListRequest{}) },
-		"policies":  func() { c.ListPolicies(t.Context()) },
-		"wire get":  func() { c.Wire(t.Context(), types.WireSecrets, "get", map[string]string{"path": "a/b"}, nil) },
-		"wire put":  func() { c.Wire(t.Context(), types.WireSecrets, "", map[string]string{"path": "a/b"}, nil) },
-		"wire list": func() { c.Wire(t.Context(), types.WireSecrets, "list", struct{}{}, nil) },
+		"get":      func() { c.Get(t.Context(), "a/b", 0) },
+		"put":      func() { c.Put(t.Context(), "a/b", map[string]string{"k": "v"}, new(secret.Version)) },
+		"delete":   func() { c.Delete(t.Context(), "a/b") },
+		"list":     func() { c.List(t.Context(), types.ListRequest{}) },
+		"policies": func() { c.ListPolicies(t.Context()) },
+		"wire get": func() {
+			c.CallSpike(t.Context(), types.SpikeRouteSecrets, "get", map[string]string{"path": "a/b"}, nil)
+		},
+		"wire put":  func() { c.CallSpike(t.Context(), types.SpikeRouteSecrets, "", map[string]string{"path": "a/b"}, nil) },
+		"wire list": func() { c.CallSpike(t.Context(), types.SpikeRouteSecrets, "list", struct{}{}, nil) },
 	}
 	for name, request := range usual {
 		before := own.Load()

@@ -44,7 +44,7 @@ func (s *Server) restoreLive() http.HandlerFunc {
 		_ = l.control.SetReadDeadline(time.Time{}) // the whole request has been read
 		plan, err := l.run(ctx, q)
 		if err == nil {
-			l.send(types.RestoreLine{Plan: &plan})
+			l.send(types.RestoreEvent{Plan: &plan})
 			return
 		}
 		if !l.begun {
@@ -54,7 +54,7 @@ func (s *Server) restoreLive() http.HandlerFunc {
 		}
 		e, _ := lookup(err)
 		s.logInternal(request.ID, e)
-		l.send(types.RestoreLine{Failure: &types.Failure{Code: e.Code, Message: e.Error(), Reason: e.Reason, Request: request.ID}})
+		l.send(types.RestoreEvent{Error: &types.ErrorResponse{Code: e.Code, Message: e.Error(), Reason: e.Reason, RequestID: request.ID}})
 	}
 }
 
@@ -70,8 +70,8 @@ type restoreLines struct {
 // run restores the archive in another goroutine, and sends the progress in the meantime.
 func (l *restoreLines) run(ctx context.Context, q types.RestoreArchiveRequest) (plan types.RestorePlan, err error) {
 	var mu sync.Mutex // guards step
-	var step types.RestoreLine
-	tell := func(s types.RestoreLine) {
+	var step types.RestoreEvent
+	tell := func(s types.RestoreEvent) {
 		mu.Lock()
 		defer mu.Unlock()
 		step = s
@@ -83,7 +83,7 @@ func (l *restoreLines) run(ctx context.Context, q types.RestoreArchiveRequest) (
 	}()
 	tick := time.NewTicker(restoreTells)
 	defer tick.Stop()
-	var told types.RestoreLine
+	var told types.RestoreEvent
 	last := time.Now()
 	for {
 		select {
@@ -102,7 +102,7 @@ func (l *restoreLines) run(ctx context.Context, q types.RestoreArchiveRequest) (
 }
 
 // send sends a line. If the client has gone, the request's context ends, so errors are ignored.
-func (l *restoreLines) send(line types.RestoreLine) {
+func (l *restoreLines) send(line types.RestoreEvent) {
 	_ = l.control.SetWriteDeadline(time.Now().Add(writeTimeout))
 	if !l.begun {
 		l.begun = true

@@ -29,7 +29,7 @@ import (
 // Config holds the collaborators and the options of a Server.
 type Config struct {
 	Store   *store.Store
-	Admin   *admin.Admin
+	Admin   *admin.Service
 	Domains secret.TrustDomains
 	Logger  *slog.Logger
 	// BodyLimit is the largest request body in bytes. 0 means DefaultBodyLimit.
@@ -41,7 +41,7 @@ type Config struct {
 	// those for the routes of operators.
 	Draining func() (leaving, closed bool)
 	// Still counts how often this process was frozen. If it is nil, the server uses a new counter.
-	Still *freeze.Counter
+	Still *freeze.Detector
 	// Removed, if set, reports whether this peer is no longer a member. The server then answers
 	// only health and status.
 	Removed func() bool
@@ -55,13 +55,13 @@ type Config struct {
 type Server struct {
 	cfg                 Config
 	http                *httpd.Server
-	gate                atomic.Pointer[connlimit.Gate] // nil until Serve
-	places, reserved    connlimit.Limits               // for connections
+	gate                atomic.Pointer[connlimit.Listener] // nil until Serve
+	places, reserved    connlimit.Limits                   // for connections
 	requests, operators *admission
 	traffic             *traffic
 	watches             *watches
 	streams             *admission
-	streamPatience      time.Duration
+	streamTimeout       time.Duration
 	figures             figures
 }
 
@@ -74,7 +74,7 @@ func New(cfg Config) *Server {
 		cfg.Still = freeze.New(nil)
 	}
 	s := &Server{cfg: cfg, places: connections, reserved: reservedConnections,
-		traffic: newTraffic(trafficAll, trafficEach), requests: newAdmission(requestLimits), operators: newAdmission(operatorLimits), watches: newWatches(watchLimits), streams: newAdmission(streamLimits), streamPatience: streamPatience}
+		traffic: newTraffic(trafficAll, trafficEach), requests: newAdmission(requestLimits), operators: newAdmission(operatorLimits), watches: newWatches(watchLimits), streams: newAdmission(streamLimits), streamTimeout: streamTimeout}
 	s.http = httpd.New(&http.Server{
 		Handler: s.Handler(),
 		// Handle "OPTIONS *" like other requests, so that it needs a valid identity.
@@ -88,7 +88,7 @@ func New(cfg Config) *Server {
 		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: 100},
 		ErrorLog:          slog.NewLogLogger(cfg.Logger.With("from", "http").Handler(), slog.LevelDebug),
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
-			if a, ok := connlimit.Accepted(c).(*arrival); ok {
+			if a, ok := connlimit.UnderlyingConn(c).(*arrival); ok {
 				ctx = context.WithValue(ctx, opened{}, a.opening)
 			}
 			return ctx
@@ -109,13 +109,13 @@ var (
 		"POST " + types.RoutePolicyGet, "POST " + types.RoutePolicyPut, "POST " + types.RoutePolicyDelete,
 		"POST " + types.RoutePolicyList, "POST " + types.RoutePolicyCheck,
 		"POST " + types.RouteQuotaPut, "POST " + types.RouteQuotaDelete, "POST " + types.RouteQuotaList,
-		"POST " + types.WireSecrets, "POST " + types.WireSecrets + "?action=get", "POST " + types.WireSecrets + "?action=list",
-		"POST " + types.WireSecrets + "?action=delete", "POST " + types.WireSecrets + "?action=undelete",
-		"POST " + types.WireMetadata + "?action=get", "POST " + types.WireEncrypt, "POST " + types.WireDecrypt,
+		"POST " + types.SpikeRouteSecrets, "POST " + types.SpikeRouteSecrets + "?action=get", "POST " + types.SpikeRouteSecrets + "?action=list",
+		"POST " + types.SpikeRouteSecrets + "?action=delete", "POST " + types.SpikeRouteSecrets + "?action=undelete",
+		"POST " + types.SpikeRouteMetadata + "?action=get", "POST " + types.SpikeRouteEncrypt, "POST " + types.SpikeRouteDecrypt,
 		"GET " + types.RouteHealth,
 	}
 	usualHeaders = []string{types.HeaderTimeout, types.HeaderWriteID, types.HeaderIdempotencyKey, types.HeaderIndex,
-		types.HeaderConsistency, types.HeaderToken}
+		types.HeaderConsistency, types.HeaderIndexToken}
 )
 
 // Longest times for a client to send a request and to receive the answer. Streams have their
@@ -139,7 +139,7 @@ type opening struct {
 // the client may send a request before the server has completed the handshake.
 type arrivals struct {
 	net.Listener
-	still *freeze.Counter
+	still *freeze.Detector
 }
 
 type arrival struct {
@@ -182,14 +182,14 @@ func aging(r *http.Request, now time.Time) bool {
 // identity that has no place left loses its longest idle connection. Operators have separate
 // places.
 var (
-	connections         = connlimit.Limits{All: 3072, Each: 1024}
-	reservedConnections = connlimit.Limits{All: 1024, Each: 1024}
+	connections         = connlimit.Limits{Total: 3072, PerIdentity: 1024}
+	reservedConnections = connlimit.Limits{Total: 1024, PerIdentity: 1024}
 )
 
 // Serve answers requests on listener until Shutdown. config must authenticate both sides.
 func (s *Server) Serve(listener net.Listener, config *tls.Config) error {
-	g := connlimit.New(arrivals{listener, s.cfg.Still}, connlimit.Config{TLS: config, Caller: s.holder, Places: s.places, Reserved: s.reserved, Handshake: s.http.ReadHeaderTimeout,
-		Shared: s.cfg.Shared, Changed: s.cfg.Changed, Logger: s.cfg.Logger})
+	g := connlimit.New(arrivals{listener, s.cfg.Still}, connlimit.Config{TLS: config, Identify: s.holder, Limits: s.places, ReservedLimits: s.reserved, HandshakeTimeout: s.http.ReadHeaderTimeout,
+		SharedNetworks: s.cfg.Shared, TrustChanged: s.cfg.Changed, Logger: s.cfg.Logger})
 	s.gate.Store(g)
 	s.http.TLSConfig, s.http.ConnState = config, g.ConnState
 	ctx, cancel := context.WithCancel(context.Background())
@@ -209,7 +209,7 @@ func (s *Server) holder(state tls.ConnectionState) (who string, reserved bool, e
 		return "", false, err
 	}
 	c := s.cfg.Domains.ParseCaller(id.TrustDomain().Name(), id.Path())
-	return c.ID, c.Role.Operates(), nil
+	return c.ID, c.Role.IsOperator(), nil
 }
 
 // Shutdown ends all watches at once, and waits for other requests until ctx ends.
@@ -252,7 +252,7 @@ func (s *Server) answer(w *observed, r *http.Request, handler http.HandlerFunc, 
 	}
 	if s.outdated(r) && !describes(r) {
 		w.Header().Set("Connection", "close")
-		refuse(store.ErrStoodStill)
+		refuse(store.ErrProcessPaused)
 		return
 	}
 	if closed && !forOperators(r) {
@@ -336,28 +336,28 @@ func (s *Server) open(w http.ResponseWriter, r *http.Request) (store.Request, er
 		return request, errSVIDEnded
 	}
 	request.Caller = s.cfg.Domains.ParseCaller(peer.TrustDomain().Name(), peer.Path())
-	request.Seen = new(uint64)
-	request.Outdated = func() bool { return s.outdated(r) }
+	request.ResponseIndex = new(uint64)
+	request.PredatesPause = func() bool { return s.outdated(r) }
 	for _, name := range usualHeaders {
 		if len(r.Header[name]) > 1 {
 			return request, secret.Invalid(name, "it is given twice")
 		}
 	}
-	if request.Write, err = writeID(r.Header); err == nil {
-		request.Consistency, request.Token, err = consistency(r.Header)
+	if request.WriteID, err = writeID(r.Header); err == nil {
+		request.Consistency, request.IndexToken, err = consistency(r.Header)
 	}
 	return request, err
 }
 
 // consistency returns how recent the state must be for a read.
 func consistency(h http.Header) (store.Consistency, string, error) {
-	token := h.Get(types.HeaderToken)
+	token := h.Get(types.HeaderIndexToken)
 	switch h.Get(types.HeaderConsistency) {
-	case "", types.Linearizable:
+	case "", types.ConsistencyLinearizable:
 		return store.Linearizable, "", nil
-	case types.AtIndex:
+	case types.ConsistencyIndex:
 		if token == "" {
-			return 0, "", secret.Invalid(types.HeaderToken, "reads of level index need the token of an earlier answer")
+			return 0, "", secret.Invalid(types.HeaderIndexToken, "reads of level index need the token of an earlier answer")
 		}
 		return store.AtIndex, token, nil
 	}
@@ -366,17 +366,17 @@ func consistency(h http.Header) (store.Consistency, string, error) {
 
 // stamp adds an index token for the answer, if the caller was authenticated.
 func (s *Server) stamp(w http.ResponseWriter, r store.Request) {
-	if r.Seen == nil {
+	if r.ResponseIndex == nil {
 		return
 	}
-	if token := s.cfg.Store.Token(*r.Seen); token != "" {
-		w.Header().Set(types.HeaderToken, token)
+	if token := s.cfg.Store.IndexToken(*r.ResponseIndex); token != "" {
+		w.Header().Set(types.HeaderIndexToken, token)
 	}
 }
 
 var errNoIdentity = &secret.Error{Code: secret.CodeDenied, Message: "the connection has no SVID"}
 
-var errSVIDEnded = &secret.Error{Code: secret.CodeDenied, Reason: types.ReasonSVIDEnded, Message: "the SVID of this connection has ended; connect again with a new one"}
+var errSVIDEnded = &secret.Error{Code: secret.CodeDenied, Reason: types.ReasonSVIDExpired, Message: "the SVID of this connection has ended; connect again with a new one"}
 
 // writeID returns the id that makes retries of a request harmless. It comes from the header of
 // SPIKE HA's clients, or from an idempotency key and an index.
@@ -398,7 +398,7 @@ func parseKey(key string, index []string) (store.WriteID, error) {
 		return store.WriteID{}, secret.Invalid(types.HeaderIdempotencyKey, "it is not 1 to 128 printable ASCII characters")
 	}
 	sum := sha256.Sum256([]byte("spike idempotency key\x00" + key)) // the store binds it to the caller
-	w := store.WriteID{ID: [16]byte(sum[:16]), Keyed: true}
+	w := store.WriteID{ID: [16]byte(sum[:16]), IsIdempotencyKey: true}
 	if len(index) == 0 {
 		return w, nil
 	}
@@ -415,7 +415,7 @@ func parseWriteID(header string) (store.WriteID, error) {
 	}
 	id, index, _ := strings.Cut(header, ".")
 	var w store.WriteID
-	index, w.Retry = strings.CutSuffix(index, types.WriteIDRetry)
+	index, w.IsRetry = strings.CutSuffix(index, types.WriteIDRetry)
 	n, err := hex.Decode(w.ID[:], []byte(id[:min(len(id), 2*len(w.ID))]))
 	if err != nil || n != len(w.ID) || len(id) != 2*len(w.ID) || w.ID == ([16]byte{}) {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "it is not 32 hexadecimal digits, a dot and an index")
@@ -424,7 +424,7 @@ func parseWriteID(header string) (store.WriteID, error) {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "it is not 32 hexadecimal digits, a dot and an index")
 	}
 	// This peer's own index would admit a retry whose result is already forgotten.
-	if w.Retry && w.Index == 0 {
+	if w.IsRetry && w.Index == 0 {
 		return store.WriteID{}, secret.Invalid(types.HeaderWriteID, "a retry needs an index that was answered before the first attempt")
 	}
 	return w, nil

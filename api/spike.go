@@ -129,7 +129,7 @@ func (v *wireValues) UnmarshalJSON(object []byte) error {
 func (s *Server) wireRoutes() http.HandlerFunc {
 	st := s.cfg.Store
 	routes := map[string]http.HandlerFunc{
-		types.WireSecrets: wire(s, func(ctx context.Context, r store.Request, q wirePut) (failed, error) {
+		types.SpikeRouteSecrets: wire(s, func(ctx context.Context, r store.Request, q wirePut) (failed, error) {
 			if !q.Values.isGiven {
 				return failed{}, errNoValues
 			}
@@ -141,7 +141,7 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			_, err := st.PutSecret(ctx, r, q.Path, q.Values.texts, nil)
 			return failed{}, err
 		}),
-		types.WireSecrets + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireData, error) {
+		types.SpikeRouteSecrets + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireData, error) {
 			v, err := st.GetSecret(ctx, r, q.Path, wireNumber(q.Version))
 			if err != nil {
 				return wireData{}, err
@@ -149,45 +149,45 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			data, err := wireTexts(v.JSON)
 			return wireData{Data: data}, err
 		}),
-		types.WireSecrets + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
+		types.SpikeRouteSecrets + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
 			_, err := st.DeleteVersions(ctx, r, q.Path, wireNumbers(q.Versions))
 			return failed{}, err
 		}),
-		types.WireSecrets + "?action=undelete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
+		types.SpikeRouteSecrets + "?action=undelete": wire(s, func(ctx context.Context, r store.Request, q wireVersions) (failed, error) {
 			_, err := st.UndeleteVersions(ctx, r, q.Path, wireNumbers(q.Versions))
 			return failed{}, err
 		}),
-		types.WireSecrets + "?action=list": s.listAll(),
-		types.WireMetadata + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireMetadata, error) {
+		types.SpikeRouteSecrets + "?action=list": s.listAll(),
+		types.SpikeRouteMetadata + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wirePath) (wireMetadata, error) {
 			m, err := st.GetMetadata(ctx, r, q.Path, wireNumber(q.Version))
 			return toWireMetadata(m), err
 		}),
-		types.WirePolicy: wire(s, func(ctx context.Context, r store.Request, q wirePolicyPut) (failed, error) {
+		types.SpikeRoutePolicy: wire(s, func(ctx context.Context, r store.Request, q wirePolicyPut) (failed, error) {
 			return failed{}, s.wirePutPolicy(ctx, r, q)
 		}),
-		types.WirePolicy + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wireID) (wirePolicy, error) {
+		types.SpikeRoutePolicy + "?action=get": wire(s, func(ctx context.Context, r store.Request, q wireID) (wirePolicy, error) {
 			p, err := st.GetPolicy(ctx, r, q.ID)
 			if err != nil {
 				return wirePolicy{}, err
 			}
-			return wirePolicy{Name: p.Name, SPIFFEID: policy.ToWire(p.SPIFFEID), Path: policy.ToWire(p.Path),
+			return wirePolicy{Name: p.Name, SPIFFEID: policy.FormatSpikePattern(p.SPIFFEID), Path: policy.FormatSpikePattern(p.Path),
 				Permissions: p.Permissions.Names(), Created: p.CreatedAt, Updated: p.UpdatedAt}, nil
 		}),
-		types.WirePolicy + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireID) (failed, error) {
+		types.SpikeRoutePolicy + "?action=delete": wire(s, func(ctx context.Context, r store.Request, q wireID) (failed, error) {
 			_, err := st.DeletePolicy(ctx, r, q.ID)
 			return failed{}, err
 		}),
-		types.WirePolicy + "?action=list": wire(s, func(ctx context.Context, r store.Request, q wireFilter) (wirePolicies, error) {
+		types.SpikeRoutePolicy + "?action=list": wire(s, func(ctx context.Context, r store.Request, q wireFilter) (wirePolicies, error) {
 			list, err := st.ListPolicies(ctx, r)
 			if err != nil {
 				return wirePolicies{}, err
 			}
 			return wirePolicies{Policies: filter(list, q)}, nil
 		}),
-		types.WireEncrypt: s.cipher(s.encryptJSON(), s.encryptStream),
-		types.WireDecrypt: s.cipher(s.decryptJSON(), s.decryptStream),
-		types.WireVerify: wire(s, func(ctx context.Context, r store.Request, q wireVerify) (wireHash, error) {
-			plain, err := st.Verify(ctx, r, q.Nonce, q.Ciphertext)
+		types.SpikeRouteEncrypt: s.cipher(s.encryptJSON(), s.encryptStream),
+		types.SpikeRouteDecrypt: s.cipher(s.decryptJSON(), s.decryptStream),
+		types.SpikeRouteVerify: wire(s, func(ctx context.Context, r store.Request, q wireVerify) (wireHash, error) {
+			plain, err := st.VerifyBootstrap(ctx, r, q.Nonce, q.Ciphertext)
 			if err != nil {
 				return wireHash{}, err
 			}
@@ -195,7 +195,7 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			sum := sha256.Sum256(plain)
 			return wireHash{Hash: hex.EncodeToString(sum[:])}, nil
 		}),
-		types.WireRecover: wire(s, func(ctx context.Context, r store.Request, _ struct{}) (wireShards, error) {
+		types.SpikeRouteRecover: wire(s, func(ctx context.Context, r store.Request, _ struct{}) (wireShards, error) {
 			shares, err := s.cfg.Admin.RecoveryShares(ctx, r)
 			if err != nil {
 				return wireShards{}, err
@@ -207,19 +207,19 @@ func (s *Server) wireRoutes() http.HandlerFunc {
 			}
 			return answer, nil
 		}),
-		types.WireRestore: wire(s, func(ctx context.Context, r store.Request, q wireShard) (wireProgress, error) {
+		types.SpikeRouteRestore: wire(s, func(ctx context.Context, r store.Request, q wireShard) (wireProgress, error) {
 			defer clear(q.Shard)
-			p, err := s.cfg.Admin.Restore(ctx, r, types.RestoreRequest{Index: q.ID, Share: q.Shard})
+			p, err := s.cfg.Admin.SubmitRecoveryShare(ctx, r, types.SubmitShareRequest{Index: q.ID, Share: q.Shard})
 			return wireProgress{Collected: p.Collected, Remaining: p.Remaining, Restored: p.Restored}, err
 		}),
 	}
 	return func(w http.ResponseWriter, r *http.Request) {
 		path := r.URL.EscapedPath()
-		sealable := path != types.WireRecover && path != types.WireRestore
+		sealable := path != types.SpikeRouteRecover && path != types.SpikeRouteRestore
 		if sealable && s.cfg.Store.Sealed() {
 			request, err := s.open(w, r)
 			if err == nil {
-				err = s.cfg.Store.RefuseSealed(request)
+				err = s.cfg.Store.RejectSealed(request)
 			}
 			s.sendWire(w, request, &failed{}, err)
 			return
@@ -252,7 +252,7 @@ func wire[Q, A any, P failing[A]](s *Server, operation func(context.Context, sto
 	return func(w http.ResponseWriter, r *http.Request) {
 		var answer A
 		request, err := s.open(w, r)
-		request.Spike = true
+		request.SkipDeletedVersions = true
 		if err == nil {
 			err = parsed(w, r, s.cfg.BodyLimit, wireNullable, func(query Q) (err error) {
 				answer, err = operation(r.Context(), request, query)
@@ -281,10 +281,10 @@ func (s *Server) sendWire(w http.ResponseWriter, r store.Request, answer interfa
 
 func (s *Server) wirePutPolicy(ctx context.Context, r store.Request, q wirePolicyPut) error {
 	// Check the request before calling the store, but report the error only to callers that may
-	// write policies. RefusePolicy denies the others first.
+	// write policies. RejectInvalidPolicy denies the others first.
 	p, invalid := parseWirePolicy(q)
 	if invalid != nil {
-		return s.cfg.Store.RefusePolicy(ctx, r, q.Name, invalid)
+		return s.cfg.Store.RejectInvalidPolicy(ctx, r, q.Name, invalid)
 	}
 	_, err := s.cfg.Store.PutPolicy(ctx, r, p)
 	return err
@@ -294,11 +294,11 @@ func parseWirePolicy(q wirePolicyPut) (secret.Policy, error) {
 	if _, err := secret.ParseName("policy name", q.Name); err != nil {
 		return secret.Policy{}, err
 	}
-	spiffeID, err := policy.FromWire("spiffeidPattern", q.SPIFFEID, true)
+	spiffeID, err := policy.ParseSpikePattern("spiffeidPattern", q.SPIFFEID, true)
 	if err != nil {
 		return secret.Policy{}, err
 	}
-	path, err := policy.FromWire("pathPattern", q.Path, false)
+	path, err := policy.ParseSpikePattern("pathPattern", q.Path, false)
 	if err != nil {
 		return secret.Policy{}, err
 	}
@@ -314,8 +314,8 @@ func filter(list []secret.Policy, q wireFilter) []wirePolicyItem {
 	items := []wirePolicyItem{}
 	for _, p := range list {
 		switch {
-		case q.SPIFFEID != "" && policy.ToWire(p.SPIFFEID) != q.SPIFFEID:
-		case q.Path != "" && policy.ToWire(p.Path) != q.Path:
+		case q.SPIFFEID != "" && policy.FormatSpikePattern(p.SPIFFEID) != q.SPIFFEID:
+		case q.Path != "" && policy.FormatSpikePattern(p.Path) != q.Path:
 		default:
 			items = append(items, wirePolicyItem{Name: p.Name})
 		}

@@ -36,8 +36,8 @@ const calm = 3 * time.Second
 // of the Go client can hide a mistake.
 func TestSlowWire(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions, cfg.Heartbeat = 3, calm }})
-	leader := c.Leader()
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions, cfg.Heartbeat = 3, calm }})
+	leader := c.WaitLeader()
 	for _, run := range []struct {
 		name   string
 		peers  []int
@@ -66,12 +66,12 @@ func TestSlowWireSealed(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Heartbeat, cfg.WireRecovery = calm, true
 	}})
-	c.Leader()
+	c.WaitLeader()
 	p := newPlayer(t, c, []int{0, 1, 2}, false)
 	p.play("testdata/uninitialised.txt", *update)
 	health(p, http.StatusNotImplemented)
 	c.Bootstrap()
-	c.Ready()
+	c.WaitReady()
 	p.play("testdata/recover.txt", *update)
 	health(p, http.StatusOK)
 	for i := range 3 {
@@ -86,7 +86,7 @@ func TestSlowWireSealed(t *testing.T) {
 	for i := range 3 {
 		c.StartKeeper(i) // empty, so that only the shares help
 	}
-	c.Leader()
+	c.WaitLeader()
 	// The leader collects the shares, whichever peer receives them.
 	nodetest.Eventually(t, "a leader that every peer knows", func() error {
 		for i := range 3 {
@@ -98,7 +98,7 @@ func TestSlowWireSealed(t *testing.T) {
 	})
 	health(p, http.StatusServiceUnavailable)
 	p.play("testdata/restore.txt", *update)
-	c.Ready()
+	c.WaitReady()
 	p.play("testdata/restored.txt", *update)
 	t.Run("no quorum", func(t *testing.T) { noQuorum(t, c) })
 }
@@ -146,7 +146,7 @@ func health(p *player, status int) {
 			if err := json.NewDecoder(response.Body).Decode(&h); err != nil {
 				return err
 			}
-			want := types.Health{Peer: fmt.Sprint("nexus-", i+1), Formed: true, Current: true, Initialised: status != http.StatusNotImplemented,
+			want := types.Health{Peer: fmt.Sprint("nexus-", i+1), Formed: true, Synced: true, Initialized: status != http.StatusNotImplemented,
 				Sealed: status != http.StatusOK, Leader: h.Leader, LeaderKnown: true, Version: version.Release}
 			if status == http.StatusOK && !h.Leader {
 				status = 473
@@ -162,7 +162,7 @@ func health(p *player, status int) {
 // If the setting forbids it, a cluster returns no shares on the SPIKE protocol.
 func TestWireRecoveryIsOffByDefault(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	p := newPlayer(t, c, []int{0}, false)
 	if answer, _ := p.send("recover POST /v1/operator/recover {}"); answer != `401 {"shards":null,"err":"access_unauthorized"}` {
 		t.Error(answer)
@@ -172,7 +172,7 @@ func TestWireRecoveryIsOffByDefault(t *testing.T) {
 // empty removes every secret and every policy.
 func empty(t *testing.T, c *nodetest.Cluster) {
 	t.Helper()
-	su, ctx := c.Client(nodetest.Role("superuser")), context.Background()
+	su, ctx := c.Client(nodetest.RolePath("superuser")), context.Background()
 	list, err := su.List(ctx, types.ListRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -195,8 +195,8 @@ func empty(t *testing.T, c *nodetest.Cluster) {
 
 // callers maps the names in transcripts to SPIFFE paths.
 var callers = map[string]string{
-	"superuser": nodetest.Role("superuser"), "admin": nodetest.Role("admin"), "operator": nodetest.Role("operator"),
-	"recover": nodetest.Role("recover"), "restore": nodetest.Role("restore"), "bootstrap": "/spike/bootstrap",
+	"superuser": nodetest.RolePath("superuser"), "admin": nodetest.RolePath("admin"), "operator": nodetest.RolePath("operator"),
+	"recover": nodetest.RolePath("recover"), "restore": nodetest.RolePath("restore"), "bootstrap": "/spike/bootstrap",
 	"lite": "/spike/workload/role/lite", "web": "/workload/web", "other": "/workload/other",
 	"nexus": "/spike/nexus/nexus-9", "keeper": "/spike/keeper/keeper-9",
 }
@@ -228,9 +228,9 @@ func httpClient(t testing.TB, c *nodetest.Cluster, path string, http2 bool) *htt
 	if http2 {
 		alpn = []string{"h2"}
 	}
-	transport := &http.Transport{TLSClientConfig: c.Source(path).Client(nodetest.Anyone, alpn...), ForceAttemptHTTP2: http2, DisableCompression: true}
+	transport := &http.Transport{TLSClientConfig: c.IdentitySource(path).Client(nodetest.AllowAnyID, alpn...), ForceAttemptHTTP2: http2, DisableCompression: true}
 	t.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport, Timeout: nodetest.Patience,
+	return &http.Client{Transport: transport, Timeout: nodetest.Timeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
 }
 

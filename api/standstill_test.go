@@ -45,12 +45,12 @@ func TestRequestsFromBeforeAStandstill(t *testing.T) {
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
-	for _, path := range []string{types.RouteSecretPurge, types.WireSecrets + "?action=delete", types.RouteSecretWatch} {
+	for _, path := range []string{types.RouteSecretPurge, types.SpikeRouteSecrets + "?action=delete", types.RouteSecretWatch} {
 		old := dial()
 		if reason, closes := ask(old, path); reason == "stood_still" || closes {
 			t.Fatalf("%s: before anything happened: %q, connection closed %t", path, reason, closes)
 		}
-		slept.Add(int64(freeze.Bound) + 1)
+		slept.Add(int64(freeze.Threshold) + 1)
 		if reason, closes := ask(old, path); reason != "stood_still" || !closes {
 			t.Errorf("%s: after a standstill: %q, connection closed %t", path, reason, closes)
 		}

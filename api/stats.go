@@ -64,7 +64,7 @@ func routeOf(r *http.Request, native bool) route {
 			return known
 		}
 		switch {
-		case strings.HasPrefix(path, types.RoutesOfOperators):
+		case strings.HasPrefix(path, types.AdminRoutePrefix):
 			return routeSys
 		case strings.HasPrefix(path, routesOfPolicies):
 			return routePolicy
@@ -72,18 +72,18 @@ func routeOf(r *http.Request, native bool) route {
 		return routeWrite
 	}
 	switch path {
-	case types.WireSecrets:
+	case types.SpikeRouteSecrets:
 		if q := r.URL.RawQuery; q == "action=get" || q == "action=list" {
 			return routeWireRead
 		}
 		return routeWireWrite
-	case types.WireMetadata:
+	case types.SpikeRouteMetadata:
 		return routeWireRead
-	case types.WirePolicy:
+	case types.SpikeRoutePolicy:
 		return routeWirePolicy
-	case types.WireEncrypt, types.WireDecrypt:
+	case types.SpikeRouteEncrypt, types.SpikeRouteDecrypt:
 		return routeWireCipher
-	case types.WireRecover, types.WireRestore, types.WireVerify:
+	case types.SpikeRouteRecover, types.SpikeRouteRestore, types.SpikeRouteVerify:
 		return routeWireOperator
 	}
 	return routeOther

@@ -18,15 +18,15 @@ import (
 // holds some chunks of 64 KiB.
 var streamLimits = limits{all: 64, each: 16}
 
-// streamPatience is the longest time for a client to send or to receive one chunk. A client
+// streamTimeout is the longest time for a client to send or to receive one chunk. A client
 // that stops moving loses its place.
-var streamPatience = time.Minute
+var streamTimeout = time.Minute
 
 const (
 	chunkBytes = 64 << 10
 	// Limits for reading the rest of a request body after an error.
-	drainBytes    = 8 << 20
-	drainPatience = 5 * time.Second
+	drainBytes   = 8 << 20
+	drainTimeout = 5 * time.Second
 )
 
 func isStream(r *http.Request) bool {
@@ -53,7 +53,7 @@ func (s *Server) transfer(work func(ctx context.Context, r store.Request, dst io
 			s.sendFailure(w, request, secret.Invalid("Content-Type", "this route takes "+streamMediaType))
 			return
 		}
-		t := &transfer{s: s, w: w, r: r, request: request, control: http.NewResponseController(w), patience: s.streamPatience}
+		t := &transfer{s: s, w: w, r: r, request: request, control: http.NewResponseController(w), timeout: s.streamTimeout}
 		_ = t.control.EnableFullDuplex() // HTTP/2 is always full duplex, and returns an error here
 		if err := work(r.Context(), request, t, (*incoming)(t)); err != nil {
 			t.fail(err)
@@ -65,12 +65,12 @@ func (s *Server) transfer(work func(ctx context.Context, r store.Request, dst io
 
 // transfer is a request whose answer is sent while its body is still being received.
 type transfer struct {
-	s        *Server
-	w        http.ResponseWriter
-	r        *http.Request
-	request  store.Request
-	control  *http.ResponseController
-	patience time.Duration
+	s       *Server
+	w       http.ResponseWriter
+	r       *http.Request
+	request store.Request
+	control *http.ResponseController
+	timeout time.Duration
 
 	begun   bool  // the headers of the answer were sent
 	allowed int   // bytes that may be read before the deadline is renewed
@@ -80,7 +80,7 @@ type transfer struct {
 
 // Write sends a part of the answer.
 func (t *transfer) Write(p []byte) (int, error) {
-	_ = t.control.SetWriteDeadline(time.Now().Add(t.patience))
+	_ = t.control.SetWriteDeadline(time.Now().Add(t.timeout))
 	t.begin()
 	t.allowed = 0 // renew the read deadline
 	return t.w.Write(p)
@@ -107,7 +107,7 @@ func (t *incoming) Read(p []byte) (int, error) {
 		if _, err := identity.PeerID(*t.r.TLS); err != nil {
 			return 0, errSVIDEnded
 		}
-		_ = t.control.SetReadDeadline(time.Now().Add(t.patience))
+		_ = t.control.SetReadDeadline(time.Now().Add(t.timeout))
 		t.allowed = chunkBytes
 	}
 	t.touched = true
@@ -133,7 +133,7 @@ func (t *transfer) fail(err error) {
 			// Closing the connection while the client still sends would reset it, and the answer
 			// might be lost. So read some of the rest first.
 			_ = t.control.Flush()
-			_ = t.control.SetReadDeadline(time.Now().Add(min(t.patience, drainPatience)))
+			_ = t.control.SetReadDeadline(time.Now().Add(min(t.timeout, drainTimeout)))
 			_, _ = io.CopyN(io.Discard, t.r.Body, drainBytes)
 		}
 		return

@@ -58,9 +58,9 @@ func encrypted(t *testing.T, c *client.Client, plain []byte) []byte {
 // later one aborts the answer.
 func TestStreams(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
-	one, other := c.Client(callers["lite"], 0), c.Client(nodetest.Role("superuser"), 1, 2)
+	one, other := c.Client(callers["lite"], 0), c.Client(nodetest.RolePath("superuser"), 1, 2)
 	for _, n := range []int{0, 1, streamChunk, 5*streamChunk + 17, 4 << 20} {
 		plain := random(n)
 		got, err := whole(other.DecryptStream(ctx, iotest.HalfReader(bytes.NewReader(encrypted(t, one, plain)))))
@@ -78,7 +78,7 @@ func TestStreams(t *testing.T) {
 	}
 	// These errors are found with the first chunk.
 	for about, body := range map[string][]byte{"nothing": nil, "text": []byte("not a stream at all"), "damaged": altered(streamHead + 100), "a header": sealed[:streamHead]} {
-		if _, err := whole(one.DecryptStream(ctx, bytes.NewReader(body))); secret.CodeOf(err) != secret.CodeUndecrypted {
+		if _, err := whole(one.DecryptStream(ctx, bytes.NewReader(body))); secret.CodeOf(err) != secret.CodeDecryptFailed {
 			t.Errorf("%s: %v", about, err)
 		}
 	}
@@ -149,7 +149,7 @@ func TestStreams(t *testing.T) {
 			t.Errorf("%s: %s", about, response.Status)
 		}
 	}
-	if answer := http10(t, c.Address(0), c.Source(callers["lite"]).Client(nodetest.Anyone)); !strings.Contains(answer, " 400 ") {
+	if answer := http10(t, c.Address(0), c.IdentitySource(callers["lite"]).Client(nodetest.AllowAnyID)); !strings.Contains(answer, " 400 ") {
 		t.Errorf("HTTP/1.0: %s", answer)
 	}
 	// Each stream is recorded once, before its answer. Refusals are recorded too.
@@ -239,7 +239,7 @@ func (u *underWay) broke(t *testing.T) {
 		if secret.CodeOf(u.err) != secret.CodeUnavailable {
 			t.Errorf("it ended with %v", u.err)
 		}
-	case <-time.After(nodetest.Patience):
+	case <-time.After(nodetest.Timeout):
 		t.Fatal("it goes on")
 	}
 }
@@ -247,10 +247,10 @@ func (u *underWay) broke(t *testing.T) {
 // A revocation or a seal ends streams that were allowed before.
 func TestStreamsEnd(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
-	su := c.Client(nodetest.Role("superuser"))
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.Domain + callers["web"]),
+	su := c.Client(nodetest.RolePath("superuser"))
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.TrustDomain + callers["web"]),
 		Path: exactly(string(secret.SystemCipher)), Permissions: []string{"execute"}}); err != nil {
 		t.Fatal(err)
 	}
@@ -280,11 +280,11 @@ func TestStreamsEnd(t *testing.T) {
 // Streams have separate places. A client that stops moving loses its place. A client that moves
 // a little in time keeps it, even for longer than the server's timeouts for other requests.
 func TestSlowStreamsAreBounded(t *testing.T) {
-	const patience, others = 3 * time.Second, 300 * time.Millisecond
-	t.Cleanup(api.SetStreamDefaults(3, 2, patience, others)) // not parallel: it changes shared defaults
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	const timeout, others = 3 * time.Second, 300 * time.Millisecond
+	t.Cleanup(api.SetStreamDefaults(3, 2, timeout, others)) // not parallel: it changes shared defaults
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	quick := func(caller string) *client.Client {
-		cl, err := client.New(client.Config{Addresses: []string{c.Address(0)}, TLS: c.Source(callers[caller]).Client(nodetest.Anyone), Patience: time.Second})
+		cl, err := client.New(client.Config{Addresses: []string{c.Address(0)}, TLS: c.IdentitySource(callers[caller]).Client(nodetest.AllowAnyID), Timeout: time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -336,7 +336,7 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 			if s.err == nil {
 				t.Error("one that stood still ended well")
 			}
-		case <-time.After(nodetest.Patience):
+		case <-time.After(nodetest.Timeout):
 			t.Fatal("one that stands still keeps its place")
 		}
 	}
@@ -349,8 +349,8 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 // was read.
 func TestStreamsGoToAnotherPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	if err := c.Client(nodetest.Role("superuser"), 1).Seal(context.Background(), "nexus-1"); err != nil {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	if err := c.Client(nodetest.RolePath("superuser"), 1).Seal(context.Background(), "nexus-1"); err != nil {
 		t.Fatal(err)
 	}
 	c.Stop(1)
@@ -369,12 +369,12 @@ func TestStreamsGoToAnotherPeer(t *testing.T) {
 // A drained peer refuses new streams, and completes the running ones.
 func TestSlowStreamsOutlastDraining(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
-	drained := (c.Leader() + 1) % 3
+	drained := (c.WaitLeader() + 1) % 3
 	s := begin(t, c.Client(callers["lite"], drained))
-	c.Node(drained).Drain(true)
-	impatient, err := client.New(client.Config{Addresses: []string{c.Address(drained)}, TLS: c.Source(callers["lite"]).Client(nodetest.Anyone), Patience: time.Second})
+	c.Node(drained).SetDraining(true)
+	impatient, err := client.New(client.Config{Addresses: []string{c.Address(drained)}, TLS: c.IdentitySource(callers["lite"]).Client(nodetest.AllowAnyID), Timeout: time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -399,8 +399,8 @@ func TestSlowStreamsOutlastDraining(t *testing.T) {
 // peer no data.
 func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	l := tls.NewListener(nodetest.Listen(t, "127.0.0.1:0"), c.Source("/spike/nexus/nexus-9").Server(nodetest.Anyone, "http/1.1"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	l := tls.NewListener(nodetest.Listen(t, "127.0.0.1:0"), c.IdentitySource("/spike/nexus/nexus-9").Server(nodetest.AllowAnyID, "http/1.1"))
 	got := make(chan string, 1)
 	go func() {
 		conn, err := l.Accept()
@@ -412,8 +412,8 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 		got <- string(all)
 	}()
 	t.Cleanup(func() { l.Close() })
-	cl, err := client.New(client.Config{Addresses: []string{"https://" + l.Addr().String(), c.Address(0)}, TLS: c.Source(callers["lite"]).Client(nodetest.Anyone),
-		Attempt: 3 * time.Second, Patience: nodetest.Patience})
+	cl, err := client.New(client.Config{Addresses: []string{"https://" + l.Addr().String(), c.Address(0)}, TLS: c.IdentitySource(callers["lite"]).Client(nodetest.AllowAnyID),
+		AttemptTimeout: 3 * time.Second, Timeout: nodetest.Timeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -426,7 +426,7 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 		if !strings.HasPrefix(head, "POST "+types.RouteCipherEncrypt) || strings.Contains(head, "CANARY") {
 			t.Errorf("the peer that hangs was sent %q", head)
 		}
-	case <-time.After(nodetest.Patience):
+	case <-time.After(nodetest.Timeout):
 		t.Fatal("the connection is kept")
 	}
 }

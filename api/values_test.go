@@ -16,8 +16,8 @@ import (
 // Whatever a caller sends as values comes back token for token, or is refused with a code.
 func TestValuesComeBack(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	h := httpClient(t, c, nodetest.Role("superuser"), false)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	h := httpClient(t, c, nodetest.RolePath("superuser"), false)
 	ask := func(route, body string) (status int, answer []byte) {
 		t.Helper()
 		nodetest.Eventually(t, "an answer", func() error { // with 503, nothing was changed
@@ -76,7 +76,7 @@ func TestValuesComeBack(t *testing.T) {
 			continue
 		}
 		if status != http.StatusOK {
-			var failure types.Failure
+			var failure types.ErrorResponse
 			if err := json.Unmarshal(answer, &failure); err != nil || failure.Code == "" {
 				t.Errorf("%s: no code: %s", name, answer)
 			}

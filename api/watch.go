@@ -70,16 +70,16 @@ func (s *Server) Watches() int {
 // or with none when the wait is over. It keeps nothing between two requests, so the next one
 // may go to any peer.
 func (s *Server) watch() http.HandlerFunc {
-	return postUpTo(s, watchBodyLimit, func(ctx context.Context, r store.Request, q types.WatchRequest) (types.WatchAnswer, error) {
+	return postUpTo(s, watchBodyLimit, func(ctx context.Context, r store.Request, q types.WatchRequest) (types.WatchResponse, error) {
 		ctx, done := s.watches.begin(ctx)
 		defer done()
 		// Check after begin: either EndWatches ends this watch, or this check does.
 		if leaving, _ := s.draining(); leaving {
-			return types.WatchAnswer{}, errDraining
+			return types.WatchResponse{}, errDraining
 		}
 		batch, err := s.cfg.Store.Watch(ctx, r, store.WatchQuery{Path: q.Path, Prefix: q.Prefix, After: q.After, Incarnation: q.Incarnation,
 			Wait: time.Duration(q.WaitSeconds) * time.Second})
-		answer := types.WatchAnswer{Events: make([]types.Event, len(batch.Events)), Index: batch.Index, Incarnation: batch.Incarnation}
+		answer := types.WatchResponse{Events: make([]types.Event, len(batch.Events)), Index: batch.Index, Incarnation: batch.Incarnation}
 		for i, e := range batch.Events {
 			answer.Events[i] = types.Event{Index: e.Index, Time: e.Time, Kind: string(e.Kind), Path: string(e.Path), Versions: e.Versions}
 		}

@@ -43,18 +43,18 @@ import (
 
 // Exit statuses.
 const (
-	ExitOK     = 0
-	ExitLocal  = 1 // usage error, or a local failure
-	ExitRemote = 2 // the cluster refused or failed
-	ExitForgot = 3 // the cluster no longer keeps the changes that a watch was to continue from
+	ExitOK           = 0
+	ExitLocal        = 1 // usage error, or a local failure
+	ExitRemote       = 2 // the cluster refused or failed
+	ExitWatchExpired = 3 // the cluster no longer keeps the changes that a watch was to continue from
 )
 
-// parsing is held while the library parses a command line. The library writes to its help flag
+// parserMu is held while the library parses a command line. The library writes to its help flag
 // and help command, which all command lines of the process share.
-var parsing sync.Mutex
+var parserMu sync.Mutex
 
-// beforeActions makes each command call do before its action.
-func beforeActions(commands []*cli.Command, do func()) {
+// runBeforeEachAction makes each command call do before its action.
+func runBeforeEachAction(commands []*cli.Command, do func()) {
 	for _, c := range commands {
 		if action := c.Action; action != nil {
 			c.Action = func(ctx *cli.Context) error {
@@ -62,7 +62,7 @@ func beforeActions(commands []*cli.Command, do func()) {
 				return action(ctx)
 			}
 		}
-		beforeActions(c.Subcommands, do)
+		runBeforeEachAction(c.Subcommands, do)
 	}
 }
 
@@ -75,33 +75,33 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 	case len(args) > 1 && args[0] == "help": // the library's own help command ignores subcommands
 		args = append(args[1:len(args):len(args)], "--help")
 	}
-	out, errOut = screened(out), screened(errOut)
-	parsing.Lock()
-	parsed := sync.OnceFunc(parsing.Unlock)
+	out, errOut = escapeIfTerminal(out), escapeIfTerminal(errOut)
+	parserMu.Lock()
+	parsed := sync.OnceFunc(parserMu.Unlock)
 	defer parsed()
 	app := newApp(in, out, errOut)
-	beforeActions(app.Commands, parsed)
-	args, err := arrange(app, args)
+	runBeforeEachAction(app.Commands, parsed)
+	args, err := reorderFlags(app, args)
 	if err == nil {
 		err = app.RunContext(ctx, append([]string{"spikectl"}, args...))
 	}
 	if err == nil {
 		return ExitOK
 	}
-	var status exitStatus
+	var status exitStatusError
 	if errors.As(err, &status) {
 		return int(status)
 	}
 	fmt.Fprintln(errOut, "Error:", err)
 	var remote *secret.Error
 	if errors.As(err, &remote) && remote.Code == secret.CodeUnavailable && remote.Cause != nil {
-		fmt.Fprintln(errOut, "Cause:", innermost(remote.Cause))
+		fmt.Fprintln(errOut, "Cause:", unwrapURLError(remote.Cause))
 	}
 	if hint := hintFor(err); hint != "" {
 		fmt.Fprintln(errOut, "Hint:", hint)
 	}
-	if secret.CodeOf(err) == secret.CodeForgotten {
-		return ExitForgot
+	if secret.CodeOf(err) == secret.CodeCompacted {
+		return ExitWatchExpired
 	}
 	if (remote != nil || errors.Is(err, errRemote)) && !errors.Is(err, errLocal) {
 		return ExitRemote
@@ -109,8 +109,8 @@ func Main(ctx context.Context, args []string, in io.Reader, out, errOut io.Write
 	return ExitLocal
 }
 
-// innermost removes the details that the HTTP client adds about the request.
-func innermost(err error) error {
+// unwrapURLError removes the details that the HTTP client adds about the request.
+func unwrapURLError(err error) error {
 	var request *url.Error
 	if errors.As(err, &request) {
 		return request.Err
@@ -118,10 +118,10 @@ func innermost(err error) error {
 	return err
 }
 
-// exitStatus ends the program without a message, because the command has already printed one.
-type exitStatus int
+// exitStatusError ends the program without a message, because the command has already printed one.
+type exitStatusError int
 
-func (e exitStatus) Error() string { return fmt.Sprintf("exit status %d", int(e)) }
+func (e exitStatusError) Error() string { return fmt.Sprintf("exit status %d", int(e)) }
 
 // errRemote marks failures of the cluster that have no code.
 var errRemote = errors.New("remote")
@@ -129,11 +129,11 @@ var errRemote = errors.New("remote")
 // errLocal marks local failures that have a code.
 var errLocal = errors.New("local")
 
-// usage returns an error about wrong use of a command.
-func usage(format string, args ...any) error { return fmt.Errorf(format, args...) }
+// usageErrorf returns an error about wrong use of a command.
+func usageErrorf(format string, args ...any) error { return fmt.Errorf(format, args...) }
 
-// local marks err as a local failure.
-func local(err error) error {
+// markLocal marks err as a local failure.
+func markLocal(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -144,27 +144,27 @@ type localError struct{ error }
 
 func (e localError) Unwrap() []error { return []error{e.error, errLocal} }
 
-// hinted is an error with its own hint, which overrides that of hintFor.
-type hinted struct {
+// hintedError is an error with its own hint, which overrides that of hintFor.
+type hintedError struct {
 	error
 	hint string
 }
 
-func (e hinted) Unwrap() error { return e.error }
+func (e hintedError) Unwrap() error { return e.error }
 
-// needsRole explains a denial of an operation that needs a certain role. No policy can grant
+// withRoleHint explains a denial of an operation that needs a certain role. No policy can grant
 // such an operation. role is one role, or several as "a, b or c".
-func needsRole(err error, role string) error {
+func withRoleHint(err error, role string) error {
 	if secret.CodeOf(err) != secret.CodeDenied {
 		return err
 	}
 	one, _, _ := strings.Cut(role, ",")
-	return hinted{&secret.Error{Code: secret.CodeDenied, Message: "this takes the role " + role + ", which no policy gives", Cause: err},
+	return hintedError{&secret.Error{Code: secret.CodeDenied, Message: "this takes the role " + role + ", which no policy gives", Cause: err},
 		"be that role (SPIFFE_ENDPOINT_SOCKET); for a cluster of 'spikectl dev up': eval \"$(spikectl dev env --role " + one + ")\""}
 }
 
 func hintFor(err error) string {
-	var own hinted
+	var own hintedError
 	if errors.As(err, &own) {
 		return own.hint
 	}
@@ -179,11 +179,11 @@ func hintFor(err error) string {
 			return "name other peers, too (--address, SPIKE_NEXUS_API_URLS), or end it: 'spikectl cluster drain ID --undo'"
 		case errors.Is(err, http.ErrSchemeMismatch) || errors.As(err, new(tls.RecordHeaderError)):
 			return "what answers at that address does not speak TLS: check --address, it takes the API address of a peer"
-		case stranger(err):
+		case isUntrustedPeerError(err):
 			return "this is another cluster, or another trust domain: check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
 		}
 		return "see 'spikectl status', which asks any one peer; to elect a leader, a majority of the peers must be up"
-	case secret.CodeForgotten:
+	case secret.CodeCompacted:
 		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that answer"
 	case secret.CodeDenied:
 		return "check which identity you use (SPIFFE_ENDPOINT_SOCKET) and the policies ('spikectl policy list')"
@@ -207,11 +207,11 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		Version:              version.Release,
 		Reader:               in,
 		Writer:               out,
-		ErrWriter:            shared(errOut),
+		ErrWriter:            synchronizeWriter(errOut),
 		HideVersion:          true,
 		EnableBashCompletion: true,
 		ExitErrHandler:       func(*cli.Context, error) {},
-		OnUsageError:         func(_ *cli.Context, err error, _ bool) error { return usage("%w; see spikectl --help", err) },
+		OnUsageError:         func(_ *cli.Context, err error, _ bool) error { return usageErrorf("%w; see spikectl --help", err) },
 		Flags: []cli.Flag{
 			&cli.StringSliceFlag{Name: "address", Aliases: []string{"a"}, EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"}, Usage: "API `ADDRESS` of a peer, https://host:port; several are tried in turn"},
 			&cli.StringFlag{Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`: decides who you are"},
@@ -221,24 +221,24 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 			&cli.DurationFlag{Name: "timeout", Value: 30 * time.Second, Usage: "`DURATION` that one command may take"},
 		},
 		Commands: []*cli.Command{
-			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canCommand(), runCommand(), cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(), keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(), devCommand(), completionCommand(), versionCommand(),
+			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(), cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(), keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(), devCommand(), completionCommand(), versionCommand(),
 		},
 		Action: func(c *cli.Context) error {
 			if c.NArg() > 0 {
-				return noCommand(c.App.Commands, c.Args().First(), "spikectl")
+				return unknownCommandError(c.App.Commands, c.Args().First(), "spikectl")
 			}
 			return cli.ShowAppHelp(c)
 		},
 	}
-	finish(app.Commands)
+	applyCommandDefaults(app.Commands)
 	return app
 }
 
-// finish sets the common options of all commands. Errors about wrong use are printed only by
+// applyCommandDefaults sets the common options of all commands. Errors about wrong use are printed only by
 // Main. A group without a subcommand prints its help.
-func finish(commands []*cli.Command) {
+func applyCommandDefaults(commands []*cli.Command) {
 	for _, c := range commands {
-		c.OnUsageError = usageError
+		c.OnUsageError = onUsageError
 		for _, f := range c.Flags {
 			if b, ok := f.(*cli.BoolFlag); ok {
 				b.DisableDefaultText = true
@@ -246,58 +246,58 @@ func finish(commands []*cli.Command) {
 		}
 		if len(c.Subcommands) == 0 {
 			c.HideHelpCommand = true // "help" may be an argument
-			completeNames(c)
+			addNameCompletion(c)
 			continue
 		}
-		finish(c.Subcommands)
+		applyCommandDefaults(c.Subcommands)
 		if c.Action != nil { // a command of its own, whose argument may be none of the subcommands
 			c.HideHelpCommand = true
 			continue
 		}
 		c.Action = func(c *cli.Context) error {
 			if c.NArg() > 0 {
-				return noCommand(c.Command.Subcommands, c.Args().First(), c.Command.HelpName)
+				return unknownCommandError(c.Command.Subcommands, c.Args().First(), c.Command.HelpName)
 			}
 			return cli.ShowSubcommandHelp(c)
 		}
 	}
 }
 
-// noCommand returns the error for an unknown command, with the most similar one there is.
-func noCommand(commands []*cli.Command, name, group string) error {
+// unknownCommandError returns the error for an unknown command, with the most similar one there is.
+func unknownCommandError(commands []*cli.Command, name, group string) error {
 	similar, best := "", 0.8 // less is another word
 	for _, c := range commands {
 		if likeness := smetrics.JaroWinkler(c.Name, name, 0.7, 4); likeness > best {
 			similar, best = fmt.Sprintf(" did you mean %q?", c.Name), likeness
 		}
 	}
-	return usage("there is no command %q;%s see %s --help", name, similar, group)
+	return usageErrorf("there is no command %q;%s see %s --help", name, similar, group)
 }
 
-func usageError(c *cli.Context, err error, _ bool) error {
-	return usage("%w; see %s --help", err, c.Command.HelpName)
+func onUsageError(c *cli.Context, err error, _ bool) error {
+	return usageErrorf("%w; see %s --help", err, c.Command.HelpName)
 }
 
 // connect returns the client of a command, and a context with the command's time limit. The
 // caller must run done at the end.
 func connect(c *cli.Context) (*client.Client, context.Context, func(), error) {
-	cl, ctx, done, err := connectBounded(c)
+	cl, ctx, done, err := connectWithTimeout(c)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	heard := noteQuiet(c)
+	heard := startSlowResponseNotice(c)
 	return cl, ctx, func() { heard(); done() }, nil
 }
 
-// noteQuiet prints a note if no peer answers soon. The caller must call heard when one has
+// startSlowResponseNotice prints a note if no peer answers soon. The caller must call heard when one has
 // answered.
-func noteQuiet(c *cli.Context) (heard func()) {
-	return noteQuietUntil(c, fmt.Sprintf(" until %s are over (--timeout)", c.Duration("timeout")))
+func startSlowResponseNotice(c *cli.Context) (heard func()) {
+	return startSlowResponseNoticeUntil(c, fmt.Sprintf(" until %s are over (--timeout)", c.Duration("timeout")))
 }
 
-func noteQuietUntil(c *cli.Context, until string) (heard func()) {
+func startSlowResponseNoticeUntil(c *cli.Context, until string) (heard func()) {
 	printed := make(chan struct{})
-	note := time.AfterFunc(quiet, func() {
+	note := time.AfterFunc(slowResponseDelay, func() {
 		defer close(printed)
 		fmt.Fprintf(c.App.ErrWriter, "no answer yet; asking the peers again%s\n", until)
 	})
@@ -308,13 +308,13 @@ func noteQuietUntil(c *cli.Context, until string) (heard func()) {
 	})
 }
 
-// connectBounded is connect without the note about missing answers.
-func connectBounded(c *cli.Context) (*client.Client, context.Context, func(), error) {
+// connectWithTimeout is connect without the note about missing answers.
+func connectWithTimeout(c *cli.Context) (*client.Client, context.Context, func(), error) {
 	if c.Duration("timeout") <= 0 {
-		return nil, nil, nil, usage("--timeout %s is not a time to wait", c.Duration("timeout"))
+		return nil, nil, nil, usageErrorf("--timeout %s is not a time to wait", c.Duration("timeout"))
 	}
 	ctx, cancel := context.WithDeadline(c.Context, time.Now().Add(c.Duration("timeout")))
-	cl, _, done, err := connectForever(c)
+	cl, _, done, err := connectWithoutTimeout(c)
 	if err != nil {
 		cancel()
 		return nil, nil, nil, err
@@ -322,27 +322,27 @@ func connectBounded(c *cli.Context) (*client.Client, context.Context, func(), er
 	return cl, ctx, func() { done(); cancel() }, nil
 }
 
-// connectForever is connect for a command that runs until it is interrupted.
-func connectForever(c *cli.Context) (cl *client.Client, ctx context.Context, done func(), err error) {
+// connectWithoutTimeout is connect for a command that runs until it is interrupted.
+func connectWithoutTimeout(c *cli.Context) (cl *client.Client, ctx context.Context, done func(), err error) {
 	domains, err := trustDomains(c)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	addresses := listed(c.StringSlice("address"))
+	addresses := splitCommaList(c.StringSlice("address"))
 	if len(addresses) == 0 { // the first variable is set, but empty
-		addresses = listed([]string{os.Getenv("SPIKE_NEXUS_API_URL")})
+		addresses = splitCommaList([]string{os.Getenv("SPIKE_NEXUS_API_URL")})
 	}
 	if len(addresses) == 0 {
-		return nil, nil, nil, usage("no peer is named: set SPIKE_NEXUS_API_URLS or --address; for a cluster of 'spikectl dev up': eval \"$(spikectl dev env)\"")
+		return nil, nil, nil, usageErrorf("no peer is named: set SPIKE_NEXUS_API_URLS or --address; for a cluster of 'spikectl dev up': eval \"$(spikectl dev env)\"")
 	}
-	source, err := ownIdentity(c)
+	source, err := openIdentity(c)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	cl, err = client.New(client.Config{Addresses: addresses, TLS: source.Client(identity.Nexus(domains...))})
+	cl, err = client.New(client.Config{Addresses: addresses, TLS: source.Client(identity.AuthorizeNexus(domains...))})
 	if err != nil {
 		source.Close()
-		return nil, nil, nil, local(err)
+		return nil, nil, nil, markLocal(err)
 	}
 	return cl, c.Context, func() { cl.Close(); source.Close() }, nil
 }
@@ -353,24 +353,24 @@ func trustDomains(c *cli.Context) ([]string, error) {
 	for _, name := range strings.Split(c.String("trust-root"), ",") {
 		domain, err := spiffeid.TrustDomainFromString(strings.TrimSpace(name))
 		if err != nil {
-			return nil, usage("--trust-root %q is not a trust domain", name)
+			return nil, usageErrorf("--trust-root %q is not a trust domain", name)
 		}
 		domains = append(domains, domain.Name())
 	}
 	return domains, nil
 }
 
-// ownIdentity returns the identity of this process. The caller must close it.
-func ownIdentity(c *cli.Context) (*identity.Source, error) {
+// openIdentity returns the identity of this process. The caller must close it.
+func openIdentity(c *cli.Context) (*identity.Source, error) {
 	if err := checkSocket(c.String("socket")); err != nil {
 		return nil, err
 	}
 	own := func(id spiffeid.ID) bool { return c.String("spiffe-id") == "" || c.String("spiffe-id") == id.String() }
-	return identity.Open(c.Context, identity.Options{Socket: c.String("socket"), Timeout: min(10*time.Second, c.Duration("timeout")), Own: own, Impatient: true})
+	return identity.Open(c.Context, identity.Options{Socket: c.String("socket"), Timeout: min(10*time.Second, c.Duration("timeout")), IsOwnID: own, FailFast: true})
 }
 
-// stranger reports whether this side and the peer do not trust each other's certificates.
-func stranger(err error) bool {
+// isUntrustedPeerError reports whether this side and the peer do not trust each other's certificates.
+func isUntrustedPeerError(err error) bool {
 	var alert tls.AlertError
 	var remote *net.OpError
 	if e := (*secret.Error)(nil); errors.As(err, &e) && e.Cause != nil && strings.Contains(e.Cause.Error(), "x509svid: ") { // go-spiffe has no type for this error
@@ -380,12 +380,12 @@ func stranger(err error) bool {
 		errors.As(err, new(x509.UnknownAuthorityError))
 }
 
-// quiet is the wait before a note about missing answers. It is longer than an election, and
+// slowResponseDelay is the wait before a note about missing answers. It is longer than an election, and
 // short enough that users do not assume a hang.
-const quiet = 4 * time.Second
+const slowResponseDelay = 4 * time.Second
 
-// listed splits the items at commas and removes blank ones.
-func listed(given []string) (list []string) {
+// splitCommaList splits the items at commas and removes blank ones.
+func splitCommaList(given []string) (list []string) {
 	for _, item := range strings.Split(strings.Join(given, ","), ",") {
 		if item = strings.TrimSpace(item); item != "" {
 			list = append(list, item)
@@ -411,18 +411,18 @@ func checkSocket(address string) error {
 	return conn.Close()
 }
 
-// action is a command that talks to the cluster. It must check its arguments before it calls
+// clientAction is a command that talks to the cluster. It must check its arguments before it calls
 // dial, so that users see typing errors at once.
-type action func(c *cli.Context, dial dialer) error
+type clientAction func(c *cli.Context, dial dialer) error
 
 // dialer returns the client of a command, and the context that bounds it.
 type dialer func() (*client.Client, context.Context, error)
 
-// with runs an action and closes its client. If the cluster refuses something, the error begins
+// withClient runs an action and closes its client. If the cluster refuses something, the error begins
 // with the command's first argument.
-func with(do action) cli.ActionFunc { return over(connect, do) }
+func withClient(do clientAction) cli.ActionFunc { return withConnection(connect, do) }
 
-func over(connect func(*cli.Context) (*client.Client, context.Context, func(), error), do action) cli.ActionFunc {
+func withConnection(connect func(*cli.Context) (*client.Client, context.Context, func(), error), do clientAction) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
 		if err := checkFormat(c); err != nil {
 			return err
@@ -447,43 +447,43 @@ func over(connect func(*cli.Context) (*client.Client, context.Context, func(), e
 	}
 }
 
-// arguments checks the number of positional arguments. It must be from least to most. most < 0
+// checkArgCount checks the number of positional arguments. It must be from least to most. most < 0
 // means any number.
-func arguments(c *cli.Context, least, most int) error {
+func checkArgCount(c *cli.Context, least, most int) error {
 	n := c.NArg()
 	words := strings.TrimSpace(c.Command.HelpName + " " + c.Command.ArgsUsage)
 	switch {
 	case n < least:
-		return usage("too few arguments; write %s", words)
+		return usageErrorf("too few arguments; write %s", words)
 	case most >= 0 && n > most:
-		return usage("too many arguments; write %s", words)
+		return usageErrorf("too many arguments; write %s", words)
 	}
 	return nil
 }
 
 func versionCommand() *cli.Command {
 	return &cli.Command{Name: "version", Usage: "print the version", Action: func(c *cli.Context) error {
-		if err := errors.Join(checkFormat(c), arguments(c, 0, 0)); err != nil {
+		if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
 			return err
 		}
-		return show(c, map[string]string{"version": version.Release}, func(w io.Writer) { fmt.Fprintln(w, version.Release) })
+		return printResult(c, map[string]string{"version": version.Release}, func(w io.Writer) { fmt.Fprintln(w, version.Release) })
 	}}
 }
 
-// onTerminal reports whether standard input is a terminal.
-func onTerminal(c *cli.Context) bool {
+// isStdinTerminal reports whether standard input is a terminal.
+func isStdinTerminal(c *cli.Context) bool {
 	in, ok := c.App.Reader.(*os.File)
 	return ok && term.IsTerminal(int(in.Fd()))
 }
 
-// confirm asks the user before an irreversible action, unless --yes is set. Without a terminal,
+// confirmIrreversible asks the user before an irreversible action, unless --yes is set. Without a terminal,
 // it refuses the action.
-func confirm(c *cli.Context, question string) error {
-	return ask(c, question+" This cannot be undone")
+func confirmIrreversible(c *cli.Context, question string) error {
+	return confirmAction(c, question+" This cannot be undone")
 }
 
-// ask is confirm for a reversible action.
-func ask(c *cli.Context, question string) error {
+// confirmAction is confirm for a reversible action.
+func confirmAction(c *cli.Context, question string) error {
 	if c.Bool("yes") {
 		return nil
 	}
@@ -495,10 +495,10 @@ func ask(c *cli.Context, question string) error {
 			case answer == "yes":
 				return nil
 			case n > 0:
-				return usage("nothing was done")
+				return usageErrorf("nothing was done")
 			}
 			fmt.Fprintln(c.App.ErrWriter) // for example, the end of /dev/null
 		}
 	}
-	return usage("%s: add --yes to do it", question)
+	return usageErrorf("%s: add --yes to do it", question)
 }

@@ -36,7 +36,7 @@ func auditCommand() *cli.Command {
 				&cli.StringFlag{Name: "since", Usage: "`TIME`, 2006-01-02T15:04:05Z, or how long ago, 24h or 7d"},
 				&cli.StringFlag{Name: "until", Usage: "`TIME`, written likewise (default: now)"},
 			},
-			Action: over(connectForever, searchAudit)},
+			Action: withConnection(connectWithoutTimeout, searchAudit)},
 	}}
 }
 
@@ -44,28 +44,28 @@ func verifyAudit(c *cli.Context) error {
 	if c.String("archive") != "" {
 		return verifyAuditArchive(c)
 	}
-	if err := errors.Join(checkFormat(c), arguments(c, 1, 1)); err != nil {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
-	report, anchor, err := verifyLog(c, func(anchor *audit.Anchor) (audit.Report, error) { return audit.Verify(c.Args().First(), anchor) })
+	report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.Report, error) { return audit.Verify(c.Args().First(), anchor) })
 	if err != nil {
 		return err
 	}
-	err = show(c, report, func(w io.Writer) {
-		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.Records, count(report.Files, "file"), shortTime(report.From), shortTime(report.To))
-		printSeries(w, report)
+	err = printResult(c, report, func(w io.Writer) {
+		fmt.Fprintf(w, "peer %s: %d records in %s, %s to %s\n", report.Peer, report.Records, pluralize(report.Files, "file"), formatTime(report.From), formatTime(report.To))
+		printDenialCounts(w, report)
 		printFindings(w, report.Findings)
-		printWhole(w, report, anchor)
+		printChainVerdict(w, report, anchor)
 	})
-	return foundStatus(err, len(report.Findings))
+	return exitStatusForFindings(err, len(report.Findings))
 }
 
-// verifyLog verifies a log in a directory, against the anchor that the flags select.
-func verifyLog(c *cli.Context, verify func(*audit.Anchor) (audit.Report, error)) (report audit.Report, anchor *audit.Anchor, err error) {
+// verifyAuditLog verifies a log in a directory, against the anchor that the flags select.
+func verifyAuditLog(c *cli.Context, verify func(*audit.Anchor) (audit.Report, error)) (report audit.Report, anchor *audit.Anchor, err error) {
 	if report, err = verify(nil); err != nil {
 		return report, nil, err
 	}
-	if anchor, err = chosenAnchor(c, report.Peer); err != nil {
+	if anchor, err = anchorFromFlags(c, report.Peer); err != nil {
 		return report, nil, err
 	}
 	if anchor != nil {
@@ -76,16 +76,16 @@ func verifyLog(c *cli.Context, verify func(*audit.Anchor) (audit.Report, error))
 		}
 	}
 	if want := c.String("peer"); want != "" && want != report.Peer {
-		report.Findings = append(report.Findings, audit.Finding{Kind: audit.Foreign, Detail: fmt.Sprintf("this is the log of the peer %q, not of %q", report.Peer, want)})
+		report.Findings = append(report.Findings, audit.Finding{Kind: audit.FindingForeign, Detail: fmt.Sprintf("this is the log of the peer %q, not of %q", report.Peer, want)})
 	}
 	report.Findings = append([]audit.Finding{}, report.Findings...) // a list in JSON, even if it is empty
 	return report, anchor, nil
 }
 
-// foundStatus returns the exit status of a command that has found this many problems.
-func foundStatus(err error, found int) error {
+// exitStatusForFindings returns the exit status of a command that has found this many problems.
+func exitStatusForFindings(err error, found int) error {
 	if err == nil && found > 0 {
-		return exitStatus(ExitRemote)
+		return exitStatusError(ExitRemote)
 	}
 	return err
 }
@@ -104,17 +104,17 @@ func printFindings(w io.Writer, list []audit.Finding) {
 	}
 }
 
-// printSeries prints what a report says about refusals that have no record each.
-func printSeries(w io.Writer, report audit.Report) {
-	if report.Counted > 0 {
-		fmt.Fprintf(w, "%d refused requests were counted in series, without a record each\n", report.Counted)
+// printDenialCounts prints what a report says about refusals that have no record each.
+func printDenialCounts(w io.Writer, report audit.Report) {
+	if report.SeriesDenials > 0 {
+		fmt.Fprintf(w, "%d refused requests were counted in series, without a record each\n", report.SeriesDenials)
 	}
-	if report.Uncounted > 0 {
-		fmt.Fprintf(w, "%s of refused requests without a count: still open, or the peer crashed\n", countAs(report.Uncounted, "series", "series"))
+	if report.OpenSeries > 0 {
+		fmt.Fprintf(w, "%s of refused requests without a count: still open, or the peer crashed\n", pluralizeAs(report.OpenSeries, "series", "series"))
 	}
 }
 
-func printWhole(w io.Writer, report audit.Report, anchor *audit.Anchor) {
+func printChainVerdict(w io.Writer, report audit.Report, anchor *audit.Anchor) {
 	switch {
 	case len(report.Findings) > 0:
 	case report.Anchored:
@@ -126,27 +126,27 @@ func printWhole(w io.Writer, report audit.Report, anchor *audit.Anchor) {
 
 // auditArchiveReport is the document of 'audit verify --archive'.
 type auditArchiveReport struct {
-	Peers []archivedLog `json:"peers"`
+	Peers []archivedAuditLog `json:"peers"`
 	// State is the reason why the newest state of the archive, with its anchors, could not be read.
 	State string `json:"state,omitempty"`
 }
 
-type archivedLog struct {
-	Peer         string        `json:"peer"`
-	Incarnations []uint64      `json:"incarnations"`     // incarnations that have parts of the log
-	Anchor       string        `json:"anchor,omitempty"` // anchor in the newest state of the archive
-	Archived     *audit.Report `json:"archived"`         // files are objects; null: none archived
-	Local        *audit.Report `json:"local,omitempty"`  // log in the directory
-	current      *audit.Anchor // anchor selected by the flags
+type archivedAuditLog struct {
+	Peer           string        `json:"peer"`
+	Incarnations   []uint64      `json:"incarnations"`     // incarnations that have parts of the log
+	Anchor         string        `json:"anchor,omitempty"` // anchor in the newest state of the archive
+	Archived       *audit.Report `json:"archived"`         // files are objects; null: none archived
+	Local          *audit.Report `json:"local,omitempty"`  // log in the directory
+	selectedAnchor *audit.Anchor // anchor selected by the flags
 }
 
 func verifyAuditArchive(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), arguments(c, 0, 1)); err != nil {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 1)); err != nil {
 		return err
 	}
 	dir, peer := c.Args().First(), c.String("peer")
 	if dir == "" && (c.String("anchor") != "" || c.Bool("cluster")) {
-		return usage("--anchor and --cluster are about a log in a DIRECTORY: of an archive, the anchors are in it")
+		return usageErrorf("--anchor and --cluster are about a log in a DIRECTORY: of an archive, the anchors are in it")
 	}
 	if dir != "" && peer == "" {
 		local, err := audit.Verify(dir, nil)
@@ -155,25 +155,25 @@ func verifyAuditArchive(c *cli.Context) error {
 		}
 		peer = local.Peer
 	}
-	r, err := readingOf(c, "cluster-id")
+	r, err := readOptionsFromFlags(c, "cluster-id")
 	if err == nil {
-		err = withShares(c, &r)
+		err = addSharesAndProgress(c, &r)
 	}
 	if err != nil {
 		return err
 	}
 	logs, noState, err := backup.VerifyAudit(c.Context, r, peer)
-	endProgress(c)
+	clearProgressLine(c)
 	if err != nil {
-		return remote(advised(err))
+		return markRemote(withArchiveHint(err))
 	}
-	document := auditArchiveReport{Peers: []archivedLog{}}
+	document := auditArchiveReport{Peers: []archivedAuditLog{}}
 	if noState != nil {
 		document.State = noState.Error()
 	}
 	for _, l := range logs {
 		l.Report.Findings = append([]audit.Finding{}, l.Report.Findings...)
-		row := archivedLog{Peer: l.Peer, Incarnations: l.Incarnations, Archived: &l.Report}
+		row := archivedAuditLog{Peer: l.Peer, Incarnations: l.Incarnations, Archived: &l.Report}
 		if l.Anchor != nil {
 			row.Anchor = l.Anchor.String()
 		}
@@ -181,28 +181,28 @@ func verifyAuditArchive(c *cli.Context) error {
 	}
 	switch {
 	case dir != "" && len(logs) == 0:
-		document.Peers = append(document.Peers, archivedLog{Peer: peer, Incarnations: []uint64{}})
-		logs = append(logs, backup.ArchivedLog{Archived: new(audit.Archived)})
+		document.Peers = append(document.Peers, archivedAuditLog{Peer: peer, Incarnations: []uint64{}})
+		logs = append(logs, backup.ArchivedLog{ArchiveResult: new(audit.ArchiveResult)})
 	case len(logs) == 0:
 		what := "no audit log of any peer"
 		if peer != "" {
 			what = fmt.Sprintf("no audit log of the peer %q", peer)
 		}
-		return remote(hinted{fmt.Errorf("the archive holds %s", what), "a file of the log goes there within a minute (audit-archive-every), while its peer is unsealed: 'spikectl status'"})
+		return markRemote(hintedError{fmt.Errorf("the archive holds %s", what), "a file of the log goes there within a minute (audit-archive-every), while its peer is unsealed: 'spikectl status'"})
 	}
 	if dir != "" {
 		row := &document.Peers[0]
-		report, anchor, err := verifyLog(c, func(anchor *audit.Anchor) (audit.Report, error) {
-			if anchor == nil && logs[0].Current {
+		report, anchor, err := verifyAuditLog(c, func(anchor *audit.Anchor) (audit.Report, error) {
+			if anchor == nil && logs[0].IsCurrent {
 				anchor = logs[0].Anchor
 			}
-			return logs[0].VerifyLocal(dir, anchor, logs[0].Current)
+			return logs[0].VerifyLocal(dir, anchor, logs[0].IsCurrent)
 		})
 		if err != nil {
 			return err
 		}
-		if row.Local, row.current = &report, anchor; anchor == nil {
-			row.current = logs[0].Anchor
+		if row.Local, row.selectedAnchor = &report, anchor; anchor == nil {
+			row.selectedAnchor = logs[0].Anchor
 		}
 	}
 	found := 0
@@ -213,8 +213,8 @@ func verifyAuditArchive(c *cli.Context) error {
 			}
 		}
 	}
-	err = show(c, document, func(w io.Writer) { document.print(w) })
-	return foundStatus(err, found)
+	err = printResult(c, document, func(w io.Writer) { document.print(w) })
+	return exitStatusForFindings(err, found)
 }
 
 func (d auditArchiveReport) print(w io.Writer) {
@@ -222,8 +222,8 @@ func (d auditArchiveReport) print(w io.Writer) {
 		if r := p.Archived; r == nil {
 			fmt.Fprintf(w, "peer %s: nothing of its log is in the archive\n", p.Peer)
 		} else {
-			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records, r.Count, count(r.Files, "object"), numbers(p.Incarnations), shortTime(r.From), shortTime(r.To))
-			printSeries(w, *r)
+			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records, r.Count, pluralize(r.Files, "object"), joinNumbers(p.Incarnations), formatTime(r.From), formatTime(r.To))
+			printDenialCounts(w, *r)
 			printFindings(w, r.Findings)
 			seen, _, _ := strings.Cut(p.Anchor, ":")
 			switch {
@@ -237,11 +237,11 @@ func (d auditArchiveReport) print(w io.Writer) {
 			}
 		}
 		if r := p.Local; r != nil {
-			fmt.Fprintf(w, "  its own log: %d records to number %d in %s, %s to %s\n", r.Records, r.Count, count(r.Files, "file"), shortTime(r.From), shortTime(r.To))
-			printSeries(w, *r)
+			fmt.Fprintf(w, "  its own log: %d records to number %d in %s, %s to %s\n", r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
+			printDenialCounts(w, *r)
 			printFindings(w, r.Findings)
 			fmt.Fprint(w, "  ")
-			printWhole(w, *r, p.current)
+			printChainVerdict(w, *r, p.selectedAnchor)
 		}
 	}
 	if d.State != "" {
@@ -249,7 +249,7 @@ func (d auditArchiveReport) print(w io.Writer) {
 	}
 }
 
-func numbers(list []uint64) string {
+func joinNumbers(list []uint64) string {
 	var text []string
 	for _, n := range list {
 		text = append(text, strconv.FormatUint(n, 10))
@@ -257,7 +257,7 @@ func numbers(list []uint64) string {
 	return strings.Join(text, ", ")
 }
 
-func chosenAnchor(c *cli.Context, peer string) (*audit.Anchor, error) {
+func anchorFromFlags(c *cli.Context, peer string) (*audit.Anchor, error) {
 	text := c.String("anchor")
 	if c.Bool("cluster") {
 		cl, ctx, done, err := connect(c)
@@ -275,10 +275,10 @@ func chosenAnchor(c *cli.Context, peer string) (*audit.Anchor, error) {
 			}
 		}
 		if text == "" {
-			return nil, usage("the cluster has no anchor for the peer %q", peer)
+			return nil, usageErrorf("the cluster has no anchor for the peer %q", peer)
 		}
-		if status.Outdated {
-			fmt.Fprintf(c.App.ErrWriter, "the anchor may be old: no majority of the peers answers %s; ask again later, or give the newest one that you know with --anchor\n", status.AskedPeer)
+		if status.Stale {
+			fmt.Fprintf(c.App.ErrWriter, "the anchor may be old: no majority of the peers answers %s; ask again later, or give the newest one that you know with --anchor\n", status.RespondingPeer)
 		}
 	}
 	if text == "" {

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
-// rechain writes records again as a chain, as a forger would who knows the format.
-func rechain(t *testing.T, lines [][]byte) []byte {
+// recomputeHashChain writes records again as a chain, as a forger would who knows the format.
+func recomputeHashChain(t *testing.T, lines [][]byte) []byte {
 	t.Helper()
 	var out []byte
 	var head [sha256.Size]byte
@@ -24,7 +24,7 @@ func rechain(t *testing.T, lines [][]byte) []byte {
 		if err := json.Unmarshal(line, &r); err != nil {
 			t.Fatal(err)
 		}
-		r.Seq, r.Prev = uint64(i+1), fmt.Sprintf("%x", head)
+		r.Seq, r.PrevHash = uint64(i+1), fmt.Sprintf("%x", head)
 		made, err := json.Marshal(r)
 		if err != nil {
 			t.Fatal(err)
@@ -46,7 +46,7 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 		},
 		"edited and chained again": func(lines [][]byte) []byte {
 			lines[4] = bytes.Replace(lines[4], []byte("app/3"), []byte("app/x"), 1)
-			return rechain(t, lines)
+			return recomputeHashChain(t, lines)
 		},
 		"cut": func(lines [][]byte) []byte { return bytes.Join(lines[:5], nil) },
 		"cut, with the real end behind a hole": func(lines [][]byte) []byte {
@@ -57,7 +57,7 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 		},
 		"spliced": func(lines [][]byte) []byte { return bytes.Join(append(lines[:4:4], lines[6:]...), nil) },
 		"spliced and chained again, with the real end behind a hole": func(lines [][]byte) []byte {
-			return append(append(rechain(t, append(lines[:4:4], lines[6:]...)), 0, '\n'), lines[len(lines)-1]...)
+			return append(append(recomputeHashChain(t, append(lines[:4:4], lines[6:]...)), 0, '\n'), lines[len(lines)-1]...)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -68,7 +68,7 @@ func TestAuditVerifyFindsForgeries(t *testing.T) {
 				t.Fatal(err)
 			}
 			for i := range 12 {
-				if err := log.Append(audit.Record{Op: "secret.get", Caller: fmt.Sprintf("spiffe://example.org/app/%d", i), Decision: audit.Allow}, false); err != nil {
+				if err := log.Append(audit.Record{Op: "secret.get", Caller: fmt.Sprintf("spiffe://example.org/app/%d", i), Decision: audit.DecisionAllow}, false); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -17,7 +17,7 @@ import (
 
 // searchAudit prints the records page by page, so that any number of them fits into memory.
 func searchAudit(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	q := types.AuditSearchRequest{Path: c.String("path"), Identity: c.String("identity")}
@@ -25,17 +25,17 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	var err error
 	switch {
 	case q.Path == "" && q.Identity == "":
-		return usage("name --path, --identity, or both")
+		return usageErrorf("name --path, --identity, or both")
 	case strings.HasSuffix(q.Path, "*"):
-		return usage("--path takes no pattern: name a folder, such as tenants/acme/, to find all secrets below it")
+		return usageErrorf("--path takes no pattern: name a folder, such as tenants/acme/, to find all secrets below it")
 	case c.String("since") == "":
-		return usage("--since is missing; a search of whole logs may take long")
+		return usageErrorf("--since is missing; a search of whole logs may take long")
 	}
-	if q.Since, err = moment("since", c.String("since"), now); err != nil {
+	if q.Since, err = parseTimeOrAge("since", c.String("since"), now); err != nil {
 		return err
 	}
 	if c.IsSet("until") {
-		if q.Until, err = moment("until", c.String("until"), now); err != nil {
+		if q.Until, err = parseTimeOrAge("until", c.String("until"), now); err != nil {
 			return err
 		}
 	}
@@ -48,11 +48,11 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	for {
 		page, err := cl.SearchAudit(ctx, q)
 		if err != nil {
-			return needsRole(err, "auditor or superuser")
+			return withRoleHint(err, "auditor or superuser")
 		}
 		for _, r := range page.Records {
-			if err := printRecord(c, r); err != nil {
-				return local(err)
+			if err := printAuditRecord(c, r); err != nil {
+				return markLocal(err)
 			}
 			hidden = hidden || page.NamesHidden && q.Path == "" && r.Name == "" && strings.HasPrefix(r.Op, "secret.")
 		}
@@ -66,13 +66,13 @@ func searchAudit(c *cli.Context, dial dialer) error {
 			"and the role superuser or the right list on spike/system/secret")
 	}
 	for _, g := range gaps {
-		fmt.Fprintln(c.App.ErrWriter, "NOT SEARCHED", gapText(g))
+		fmt.Fprintln(c.App.ErrWriter, "NOT SEARCHED", formatAuditGap(g))
 	}
-	return foundStatus(nil, len(gaps))
+	return exitStatusForFindings(nil, len(gaps))
 }
 
-// moment reads a time, or how long before now it was.
-func moment(flag, text string, now time.Time) (time.Time, error) {
+// parseTimeOrAge reads a time, or how long before now it was.
+func parseTimeOrAge(flag, text string, now time.Time) (time.Time, error) {
 	ago, days := text, uint64(0)
 	if number, rest, ok := strings.Cut(text, "d"); ok {
 		if n, err := strconv.ParseUint(number, 10, 16); err == nil {
@@ -84,13 +84,13 @@ func moment(flag, text string, now time.Time) (time.Time, error) {
 	}
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil {
-		return at, usage("--%s %q is neither a time such as 2006-01-02T15:04:05Z nor a duration such as 24h or 7d",
+		return at, usageErrorf("--%s %q is neither a time such as 2006-01-02T15:04:05Z nor a duration such as 24h or 7d",
 			flag, text)
 	}
 	return at, nil
 }
 
-func printRecord(c *cli.Context, r types.AuditRecord) error {
+func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 	switch c.String("format") {
 	case "json":
 		encoder := json.NewEncoder(c.App.Writer)
@@ -106,38 +106,38 @@ func printRecord(c *cli.Context, r types.AuditRecord) error {
 	if r.Phase == audit.PhaseIntent || r.Phase == audit.PhasePending || r.Phase == audit.PhaseOutcome {
 		did += " " + r.Phase
 	}
-	parts := []string{shortTime(r.Time), r.Peer, r.Caller, did, strings.TrimSpace(r.Decision + " " + r.Result)}
+	parts := []string{formatTime(r.Time), r.Peer, r.Caller, did, strings.TrimSpace(r.Decision + " " + r.Result)}
 	if r.Name != "" {
-		parts = append(parts, printable(r.Name))
+		parts = append(parts, quoteIfUnprintable(r.Name))
 	}
 	if r.Version > 0 {
 		parts = append(parts, fmt.Sprintf("version %d", r.Version))
 	}
 	switch r.Phase {
-	case audit.PhaseSeries:
+	case audit.PhaseSeriesStart:
 		parts = append(parts, "and further such requests, which are only counted: of any path")
-	case audit.PhaseCounted:
+	case audit.PhaseSeriesEnd:
 		parts = append(parts, fmt.Sprintf("%d requests, since the record of request %s", r.Count, r.Request))
 	}
 	if r.Detail != "" {
-		parts = append(parts, printable(r.Detail))
+		parts = append(parts, quoteIfUnprintable(r.Detail))
 	}
 	_, err := fmt.Fprintln(c.App.Writer, strings.Join(parts, "  "))
 	return err
 }
 
-// printable quotes a text that could forge lines or control the terminal. Callers choose names, even
+// quoteIfUnprintable quotes a text that could forge lines or control the terminal. Callers choose names, even
 // callers without rights.
-func printable(text string) string {
-	if secret.Printable(text) {
+func quoteIfUnprintable(text string) string {
+	if secret.IsPrintable(text) {
 		return text
 	}
 	return strconv.Quote(text)
 }
 
-// gapReasons has the text for each reason of a gap.
-var gapReasons = map[string]string{
-	types.GapSilent:      "it does not answer; search again when it does",
+// auditGapMessages has the text for each reason of a gap.
+var auditGapMessages = map[string]string{
+	types.GapUnreachable: "it does not answer; search again when it does",
 	types.GapRemoved:     "it is no member any more, and these records are only in its data directory",
 	types.GapMoved:       "its directory and the archive lack these files; put them back, and search again",
 	types.GapLost:        "its log was cut or lost, and the archive lacks what it recorded last",
@@ -148,13 +148,13 @@ var gapReasons = map[string]string{
 	types.GapName:        "the name in this record could not be decrypted; search again",
 }
 
-func gapText(g types.AuditGap) string {
+func formatAuditGap(g types.AuditGap) string {
 	from, until := "the beginning", "now"
 	if !g.From.IsZero() {
-		from = shortTime(g.From)
+		from = formatTime(g.From)
 	}
 	if !g.Until.IsZero() {
-		until = shortTime(g.Until)
+		until = formatTime(g.Until)
 	}
 	text := fmt.Sprintf("%s from %s until %s", cmp.Or(g.Peer, "all peers"), from, until)
 	switch {
@@ -163,5 +163,5 @@ func gapText(g types.AuditGap) string {
 	case g.First > 0:
 		text += fmt.Sprintf(", any records from %d on", g.First)
 	}
-	return text + ": " + cmp.Or(gapReasons[g.Reason], g.Reason)
+	return text + ": " + cmp.Or(auditGapMessages[g.Reason], g.Reason)
 }

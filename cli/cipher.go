@@ -16,10 +16,10 @@ import (
 
 // Format of SPIKE's cipher streams. Files use it too.
 const (
-	cipherVersion  = 1
-	streamVersion  = 2 // first byte of the output of --stream
-	cipherNonce    = 12
-	maxCipherInput = 65536
+	cipherVersion   = 1
+	streamVersion   = 2 // first byte of the output of --stream
+	cipherNonceSize = 12
+	maxCipherInput  = 65536
 )
 
 func cipherCommand() *cli.Command {
@@ -27,13 +27,13 @@ func cipherCommand() *cli.Command {
 	out := &cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "write `FILE` (mode 0600) instead of standard output"}
 	stream := &cli.BoolFlag{Name: "stream", Usage: "any length, piece by piece: bytes in, bytes out"}
 	return &cli.Command{Name: "cipher", Usage: "encrypt and decrypt without storing", Subcommands: []*cli.Command{
-		{Name: "encrypt", Usage: "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream", Flags: []cli.Flag{file, out, stream}, Action: wholeOrStream(encrypt, (*client.Client).EncryptStream)},
-		{Name: "decrypt", Usage: "decrypt what encrypt gave", Flags: []cli.Flag{file, out, stream}, Action: wholeOrStream(decrypt, (*client.Client).DecryptStream)},
+		{Name: "encrypt", Usage: "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(encrypt, (*client.Client).EncryptStream)},
+		{Name: "decrypt", Usage: "decrypt what encrypt gave", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream)},
 	}}
 }
 
 func encrypt(c *cli.Context, dial dialer) error {
-	plain, err := cipherInput(c, maxCipherInput)
+	plain, err := readCipherInput(c, maxCipherInput)
 	if err != nil {
 		return err
 	}
@@ -45,22 +45,22 @@ func encrypt(c *cli.Context, dial dialer) error {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := cl.Wire(ctx, types.WireEncrypt, "", map[string][]byte{"plaintext": plain}, &answer); err != nil {
+	if err := cl.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": plain}, &answer); err != nil {
 		return err
 	}
 	framed := append(append([]byte{cipherVersion}, answer.Nonce...), answer.Ciphertext...)
 	if c.String("format") != "table" {
-		return show(c, map[string]any{"version": cipherVersion, "nonce": answer.Nonce, "ciphertext": answer.Ciphertext}, nil)
+		return printResult(c, map[string]any{"version": cipherVersion, "nonce": answer.Nonce, "ciphertext": answer.Ciphertext}, nil)
 	}
 	if c.IsSet("out") {
-		return cipherOutput(c, framed)
+		return writeCipherOutput(c, framed)
 	}
 	fmt.Fprintln(c.App.Writer, base64.StdEncoding.EncodeToString(framed))
 	return nil
 }
 
 func decrypt(c *cli.Context, dial dialer) error {
-	input, err := cipherInput(c, 2*maxCipherInput) // base64 and the overhead of encryption make it longer
+	input, err := readCipherInput(c, 2*maxCipherInput) // base64 and the overhead of encryption make it longer
 	if err != nil {
 		return err
 	}
@@ -69,10 +69,10 @@ func decrypt(c *cli.Context, dial dialer) error {
 		framed = decoded
 	}
 	if len(framed) > 0 && framed[0] == streamVersion {
-		return usage("the input is a stream: add --stream")
+		return usageErrorf("the input is a stream: add --stream")
 	}
-	if len(framed) < 1+cipherNonce || framed[0] != cipherVersion {
-		return usage("the input is not what 'spikectl cipher encrypt' gives")
+	if len(framed) < 1+cipherNonceSize || framed[0] != cipherVersion {
+		return usageErrorf("the input is not what 'spikectl cipher encrypt' gives")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -81,21 +81,21 @@ func decrypt(c *cli.Context, dial dialer) error {
 	var answer struct {
 		Plaintext []byte `json:"plaintext"`
 	}
-	if err := cl.Wire(ctx, types.WireDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonce], "ciphertext": framed[1+cipherNonce:]}, &answer); err != nil {
+	if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonceSize], "ciphertext": framed[1+cipherNonceSize:]}, &answer); err != nil {
 		return err
 	}
 	if c.String("format") != "table" {
-		return show(c, map[string]any{"plaintext": answer.Plaintext}, nil)
+		return printResult(c, map[string]any{"plaintext": answer.Plaintext}, nil)
 	}
-	return cipherOutput(c, answer.Plaintext)
+	return writeCipherOutput(c, answer.Plaintext)
 }
 
-func cipherInput(c *cli.Context, limit int64) ([]byte, error) {
-	if err := arguments(c, 0, 0); err != nil {
+func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return nil, err
 	}
 	if c.IsSet("out") && c.String("format") != "table" {
-		return nil, usage("--out writes the bytes alone: leave out --format (SPIKE_FORMAT)")
+		return nil, usageErrorf("--out writes the bytes alone: leave out --format (SPIKE_FORMAT)")
 	}
 	in := c.App.Reader
 	if c.IsSet("file") {
@@ -108,12 +108,12 @@ func cipherInput(c *cli.Context, limit int64) ([]byte, error) {
 	}
 	b, err := io.ReadAll(io.LimitReader(in, limit+1))
 	if err == nil && int64(len(b)) > limit {
-		err = usage("the input is larger than what is encrypted in one piece, 64 KiB: add --stream")
+		err = usageErrorf("the input is larger than what is encrypted in one piece, 64 KiB: add --stream")
 	}
 	return b, err
 }
 
-func cipherOutput(c *cli.Context, b []byte) error {
+func writeCipherOutput(c *cli.Context, b []byte) error {
 	if c.IsSet("out") {
 		file, err := os.OpenFile(c.String("out"), os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
 		if err != nil {

@@ -16,26 +16,26 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
-// direction is a method of the client that encrypts or decrypts a stream.
-type direction func(*client.Client, context.Context, io.Reader) (io.ReadCloser, error)
+// cipherStreamFunc is a method of the client that encrypts or decrypts a stream.
+type cipherStreamFunc func(*client.Client, context.Context, io.Reader) (io.ReadCloser, error)
 
-// wholeOrStream runs piece, which processes the whole input at once. With --stream it runs
+// bufferedOrStreamAction runs piece, which processes the whole input at once. With --stream it runs
 // stream, which may take as long as its input.
-func wholeOrStream(piece action, stream direction) cli.ActionFunc {
+func bufferedOrStreamAction(piece clientAction, stream cipherStreamFunc) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		if !c.Bool("stream") {
-			return with(piece)(c)
+			return withClient(piece)(c)
 		}
-		return over(connectForever, func(c *cli.Context, dial dialer) error { return cipherStream(c, dial, stream) })(c)
+		return withConnection(connectWithoutTimeout, func(c *cli.Context, dial dialer) error { return runCipherStream(c, dial, stream) })(c)
 	}
 }
 
-func cipherStream(c *cli.Context, dial dialer, stream direction) (err error) {
-	if err := arguments(c, 0, 0); err != nil {
+func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err error) {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	if c.String("format") != "table" {
-		return usage("a stream is bytes: leave out --format (SPIKE_FORMAT)")
+		return usageErrorf("a stream is bytes: leave out --format (SPIKE_FORMAT)")
 	}
 	in, size := c.App.Reader, int64(-1)
 	if c.IsSet("file") {
@@ -53,44 +53,44 @@ func cipherStream(c *cli.Context, dial dialer, stream direction) (err error) {
 	if err != nil {
 		return err
 	}
-	out, keep, err := streamOutput(c)
+	out, keep, err := openAtomicOutput(c)
 	if err != nil {
 		return err
 	}
 	defer func() { err = keep(err) }()
 	if size >= 0 && isTerminal(c.App.ErrWriter) && (c.IsSet("out") || !isTerminal(c.App.Writer)) {
-		bar := newBar(c.App.ErrWriter, size)
-		defer bar.end()
+		bar := newProgressBar(c.App.ErrWriter, size)
+		defer bar.finish()
 		in = io.TeeReader(in, bar)
 	}
-	input := &remembering{Reader: in}
+	input := &errorTracker{Reader: in}
 	answer, err := stream(cl, ctx, input)
 	if input.err != nil {
-		return local(fmt.Errorf("reading the input: %w", input.err))
+		return markLocal(fmt.Errorf("reading the input: %w", input.err))
 	}
 	if err != nil {
 		return err
 	}
 	defer answer.Close()
-	output := &remembering{Writer: out}
+	output := &errorTracker{Writer: out}
 	_, err = io.Copy(output, answer)
 	switch {
 	case input.err != nil:
-		return local(fmt.Errorf("reading the input: %w; what was written is not all", input.err))
+		return markLocal(fmt.Errorf("reading the input: %w; what was written is not all", input.err))
 	case output.err != nil:
-		return local(fmt.Errorf("writing: %w", output.err))
+		return markLocal(fmt.Errorf("writing: %w", output.err))
 	}
 	return err
 }
 
-// remembering keeps the error of a reader or writer, because the stream may hide it.
-type remembering struct {
+// errorTracker keeps the error of a reader or writer, because the stream may hide it.
+type errorTracker struct {
 	io.Reader
 	io.Writer
 	err error
 }
 
-func (r *remembering) Read(p []byte) (int, error) {
+func (r *errorTracker) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
 	if err != nil && !errors.Is(err, io.EOF) {
 		r.err = err
@@ -98,15 +98,15 @@ func (r *remembering) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func (r *remembering) Write(p []byte) (int, error) {
+func (r *errorTracker) Write(p []byte) (int, error) {
 	n, err := r.Writer.Write(p)
 	r.err = err
 	return n, err
 }
 
-// streamOutput opens the output. A new file appears under its name only when keep is called
+// openAtomicOutput opens the output. A new file appears under its name only when keep is called
 // without an error. It is then complete, and readable only by its owner.
-func streamOutput(c *cli.Context) (out io.Writer, keep func(error) error, err error) {
+func openAtomicOutput(c *cli.Context) (out io.Writer, keep func(error) error, err error) {
 	if !c.IsSet("out") {
 		return c.App.Writer, func(err error) error { return err }, nil
 	}
@@ -124,47 +124,51 @@ func streamOutput(c *cli.Context) (out io.Writer, keep func(error) error, err er
 	}
 	return file, func(err error) error {
 		if err == nil {
-			err = local(file.Sync())
+			err = markLocal(file.Sync())
 		}
 		if closed := file.Close(); err == nil {
-			err = local(closed)
+			err = markLocal(closed)
 		}
 		if err == nil {
-			err = local(os.Rename(file.Name(), name))
+			err = markLocal(os.Rename(file.Name(), name))
 		}
 		if err != nil {
 			os.Remove(file.Name())
 			return err
 		}
 		if err := durable.SyncDir(filepath.Dir(name)); err != nil {
-			return local(fmt.Errorf("%s is complete, but a power failure could still lose it: %w", name, err))
+			return markLocal(fmt.Errorf("%s is complete, but a power failure could still lose it: %w", name, err))
 		}
 		return nil
 	}, nil
 }
 
-// bar shows the progress of a known number of bytes on a terminal.
-type bar struct {
-	w           io.Writer
-	total, done int64
-	begun, last time.Time
+// progressBar shows the progress of a known number of bytes on a terminal.
+type progressBar struct {
+	w                     io.Writer
+	totalBytes, doneBytes int64
+	startedAt, lastDrawn  time.Time
 }
 
-func newBar(w io.Writer, total int64) *bar { return &bar{w: w, total: total, begun: time.Now()} }
+func newProgressBar(w io.Writer, total int64) *progressBar {
+	return &progressBar{w: w, totalBytes: total, startedAt: time.Now()}
+}
 
 // Write counts the bytes of p.
-func (b *bar) Write(p []byte) (int, error) {
-	b.done += int64(len(p))
-	if now := time.Now(); now.Sub(b.last) >= 200*time.Millisecond {
-		b.last = now
-		_ = control(b.w, "\r"+barLine(b.done, b.total, now.Sub(b.begun)))
+func (b *progressBar) Write(p []byte) (int, error) {
+	b.doneBytes += int64(len(p))
+	if now := time.Now(); now.Sub(b.lastDrawn) >= 200*time.Millisecond {
+		b.lastDrawn = now
+		_ = writeUnescaped(b.w, "\r"+formatProgressBar(b.doneBytes, b.totalBytes, now.Sub(b.startedAt)))
 	}
 	return len(p), nil
 }
 
-func (b *bar) end() { _ = control(b.w, "\r"+barLine(b.done, b.total, time.Since(b.begun))+"\n") }
+func (b *progressBar) finish() {
+	_ = writeUnescaped(b.w, "\r"+formatProgressBar(b.doneBytes, b.totalBytes, time.Since(b.startedAt))+"\n")
+}
 
-func barLine(done, total int64, took time.Duration) string {
+func formatProgressBar(done, total int64, took time.Duration) string {
 	const width = 30
 	part := 1.0
 	if total > 0 {

@@ -30,7 +30,7 @@ import (
 var programs string
 
 func TestMain(m *testing.M) {
-	testscript.Main(suite{m}, map[string]func(){"spike-gateway": fakeGateway, "versitygw": fakeStore, "spikectl": func() {
+	testscript.Main(suite{m}, map[string]func(){"spike-gateway": runFakeGateway, "versitygw": runFakeBackend, "spikectl": func() {
 		os.Exit(cli.Main(context.Background(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 	}})
 }
@@ -55,21 +55,21 @@ func (s suite) Run() int {
 
 // commands are the additional commands for scripts.
 var commands = map[string]func(*testscript.TestScript, bool, []string){
-	"exits":      exits,
-	"eventually": eventually,
-	"follow":     follow,
-	"shows":      shows,
-	"refuses":    refuses,
-	"configure":  configure,
-	"peer":       peer,
-	"keeper":     keeper,
-	"hasjson":    hasJSON,
-	"samedoc":    sameDocument,
-	"save":       save,
+	"exits":      cmdExits,
+	"eventually": cmdEventually,
+	"follow":     relaySupervisorOutput,
+	"shows":      cmdShows,
+	"refuses":    cmdRefuses,
+	"configure":  cmdConfigure,
+	"peer":       cmdPeer,
+	"keeper":     cmdKeeper,
+	"hasjson":    cmdHasJSON,
+	"samedoc":    cmdSameDocument,
+	"save":       cmdSave,
 }
 
-// exits STATUS COMMAND… runs a command that must end with exactly this status.
-func exits(ts *testscript.TestScript, neg bool, args []string) {
+// cmdExits STATUS COMMAND… runs a command that must end with exactly this status.
+func cmdExits(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: exits STATUS COMMAND...")
 	}
@@ -85,23 +85,23 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// eventually COMMAND… repeats a command until it succeeds.
-func eventually(ts *testscript.TestScript, neg bool, args []string) {
-	deadline := time.Now().Add(nodetest.Patience)
+// cmdEventually COMMAND… repeats a command until it succeeds.
+func cmdEventually(ts *testscript.TestScript, neg bool, args []string) {
+	deadline := time.Now().Add(nodetest.Timeout)
 	for {
 		err := ts.Exec(args[0], args[1:]...)
 		if (err == nil) != neg {
 			return
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("not within %s: %v", nodetest.Patience, err)
+			ts.Fatalf("not within %s: %v", nodetest.Timeout, err)
 		}
 		time.Sleep(50 * time.Millisecond) // a poll: the deadline above decides
 	}
 }
 
 // hasjson FIELD… checks that the document on stdout has exactly these fields.
-func hasJSON(ts *testscript.TestScript, neg bool, args []string) {
+func cmdHasJSON(ts *testscript.TestScript, neg bool, args []string) {
 	var document map[string]any
 	ts.Check(json.Unmarshal([]byte(ts.ReadFile("stdout")), &document))
 	for _, name := range args {
@@ -117,7 +117,7 @@ func hasJSON(ts *testscript.TestScript, neg bool, args []string) {
 
 // samedoc JSON YAML checks that two files hold the same document, apart from the index, which
 // differs for each read.
-func sameDocument(ts *testscript.TestScript, neg bool, args []string) {
+func cmdSameDocument(ts *testscript.TestScript, neg bool, args []string) {
 	var a, b any
 	ts.Check(json.Unmarshal([]byte(ts.ReadFile(args[0])), &a))
 	ts.Check(yaml.Unmarshal([]byte(ts.ReadFile(args[1])), &b))
@@ -133,26 +133,26 @@ func sameDocument(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// save NAME puts the trimmed stdout of the last command into a variable.
-func save(ts *testscript.TestScript, neg bool, args []string) {
+// cmdSave NAME puts the trimmed stdout of the last command into a variable.
+func cmdSave(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0], strings.TrimSpace(ts.ReadFile("stdout")))
 }
 
-// prompt stops the race detector from waiting a second at the end of each spikectl.
-func prompt(env *testscript.Env) { env.Setenv("GORACE", "atexit_sleep_ms=10") }
+// shortenRaceExitDelay stops the race detector from waiting a second at the end of each spikectl.
+func shortenRaceExitDelay(env *testscript.Env) { env.Setenv("GORACE", "atexit_sleep_ms=10") }
 
-// use gives a script the addresses of a cluster. It also sets variables with the sockets of the
+// setClusterEnv gives a script the addresses of a cluster. It also sets variables with the sockets of the
 // identities, named like their roles.
-func use(env *testscript.Env, c *nodetest.Cluster) {
-	prompt(env)
+func setClusterEnv(env *testscript.Env, c *nodetest.Cluster) {
+	shortenRaceExitDelay(env)
 	env.Setenv("SPIKE_NEXUS_API_URLS", strings.Join(c.Addresses(), ","))
-	env.Setenv("SPIKE_TRUST_ROOT", nodetest.Domain)
-	env.Setenv("SPIFFE_ENDPOINT_SOCKET", c.Socket(nodetest.Role("superuser")))
+	env.Setenv("SPIKE_TRUST_ROOT", nodetest.TrustDomain)
+	env.Setenv("SPIFFE_ENDPOINT_SOCKET", c.WorkloadSocket(nodetest.RolePath("superuser")))
 	for _, role := range []string{"superuser", "admin", "operator", "recover", "restore", "auditor"} {
-		env.Setenv(role, c.Socket(nodetest.Role(role)))
+		env.Setenv(role, c.WorkloadSocket(nodetest.RolePath(role)))
 	}
-	env.Setenv("bootstrap", c.Socket("/spike/bootstrap"))
-	env.Setenv("app", c.Socket("/workload/app"))
+	env.Setenv("bootstrap", c.WorkloadSocket("/spike/bootstrap"))
+	env.Setenv("app", c.WorkloadSocket("/workload/app"))
 	env.Setenv("AUDIT", filepath.Join(c.DataDir(0), "audit"))
 }
 
@@ -160,20 +160,20 @@ func use(env *testscript.Env, c *nodetest.Cluster) {
 // names.
 func TestCluster(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	// other issues the same role in the same domain, but the cluster does not trust it.
-	other, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(c.Dir, "elsewhere"), TrustDomain: nodetest.Domain, Logger: slog.New(slog.DiscardHandler)})
+	other, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(c.Dir, "elsewhere"), TrustDomain: nodetest.TrustDomain, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(other.Close)
-	elsewhere, err := other.Add(nodetest.Role("superuser"))
+	elsewhere, err := other.Add(nodetest.RolePath("superuser"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	testscript.Run(t, testscript.Params{Dir: "testdata/cluster", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
-			use(env, c)
+			setClusterEnv(env, c)
 			env.Setenv("elsewhere", elsewhere)
 			return nil
 		}})
@@ -184,7 +184,7 @@ func TestSlowNewCluster(t *testing.T) {
 	t.Parallel()
 	testscript.Run(t, testscript.Params{Dir: "testdata/new", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
-			use(env, nodetest.New(env.T().(testing.TB), nodetest.Options{Peers: 1}))
+			setClusterEnv(env, nodetest.New(env.T().(testing.TB), nodetest.Options{Peers: 1}))
 			return nil
 		}})
 }
@@ -196,8 +196,8 @@ func TestSlowArchive(t *testing.T) {
 	testscript.Run(t, testscript.Params{Dir: "testdata/archive", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			address := "file://" + filepath.Join(env.WorkDir, "archive")
-			c := nodetest.Booted(env.T().(testing.TB), nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.AuditFileBytes = address, 2<<10 }})
-			use(env, c)
+			c := nodetest.NewBootstrapped(env.T().(testing.TB), nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.AuditFileBytes = address, 2<<10 }})
+			setClusterEnv(env, c)
 			env.Setenv("ARCHIVE", address)
 			return nil
 		}})
@@ -208,7 +208,7 @@ func TestLocal(t *testing.T) {
 	t.Parallel()
 	testscript.Run(t, testscript.Params{Dir: "testdata/local", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
-			prompt(env)
+			shortenRaceExitDelay(env)
 			return nil
 		}})
 }
@@ -216,16 +216,16 @@ func TestLocal(t *testing.T) {
 // TestSlowDev runs scripts with the real programs, found through PATH.
 func TestSlowDev(t *testing.T) {
 	t.Parallel()
-	runPrograms(t, "testdata/dev")
+	runProcessScripts(t, "testdata/dev")
 }
 
 // TestLongHintsOfPrograms follows the hints of programs that were started in a wrong way.
 func TestLongHintsOfPrograms(t *testing.T) {
 	t.Parallel()
-	runPrograms(t, "testdata/programs")
+	runProcessScripts(t, "testdata/programs")
 }
 
-func runPrograms(t *testing.T, scripts string) {
+func runProcessScripts(t *testing.T, scripts string) {
 	testscript.Run(t, testscript.Params{Dir: scripts, Cmds: commands, RequireUniqueNames: true, RequireExplicitExec: true,
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", programs+string(filepath.ListSeparator)+env.Getenv("PATH"))

@@ -30,7 +30,7 @@ func Completion(shell string) (string, error) {
 	case "zsh":
 		return completionZsh, nil
 	}
-	return "", usage("there is a completion for bash and zsh, not for %q", shell)
+	return "", usageErrorf("there is a completion for bash and zsh, not for %q", shell)
 }
 
 // Manual returns the manual page of spikectl, in the format of man.
@@ -39,7 +39,7 @@ func Manual() (string, error) { return newApp(nil, io.Discard, io.Discard).ToMan
 func completionCommand() *cli.Command {
 	return &cli.Command{Name: "completion", Usage: "print a script that completes commands and names: source <(spikectl completion bash)", ArgsUsage: "bash|zsh",
 		Action: func(c *cli.Context) error {
-			if err := arguments(c, 1, 1); err != nil {
+			if err := checkArgCount(c, 1, 1); err != nil {
 				return err
 			}
 			script, err := Completion(c.Args().First())
@@ -50,13 +50,13 @@ func completionCommand() *cli.Command {
 		}}
 }
 
-// wordVariable has the word that a shell wants completed.
-const wordVariable = "SPIKE_COMPLETE"
+// completionWordEnv has the word that a shell wants completed.
+const completionWordEnv = "SPIKE_COMPLETE"
 
-// completeNames makes a command complete the names that it takes as its argument: paths of secrets or
+// addNameCompletion makes a command complete the names that it takes as its argument: paths of secrets or
 // ids of peers. Without a cluster it completes nothing.
-func completeNames(cmd *cli.Command) {
-	names := map[string]func(context.Context, *client.Client) []string{"PATH": secretNames, "[PATH": secretNames, "[PREFIX]": secretNames, "ID": peerNames, "[ID]": peerNames}
+func addNameCompletion(cmd *cli.Command) {
+	names := map[string]func(context.Context, *client.Client) []string{"PATH": completeSecretPaths, "[PATH": completeSecretPaths, "[PREFIX]": completeSecretPaths, "ID": completePeerIDs, "[ID]": completePeerIDs}
 	kind, _, _ := strings.Cut(strings.ReplaceAll(cmd.ArgsUsage, "|", " "), " ")
 	find, ok := names[kind]
 	if !ok || cmd.BashComplete != nil {
@@ -64,11 +64,11 @@ func completeNames(cmd *cli.Command) {
 	}
 	rest := cli.DefaultCompleteWithFlags(cmd)
 	cmd.BashComplete = func(c *cli.Context) {
-		if c.NArg() > 0 || strings.HasPrefix(os.Getenv(wordVariable), "-") {
+		if c.NArg() > 0 || strings.HasPrefix(os.Getenv(completionWordEnv), "-") {
 			rest(c)
 			return
 		}
-		cl, ctx, done, err := connectBounded(c)
+		cl, ctx, done, err := connectWithTimeout(c)
 		if err != nil {
 			return
 		}
@@ -81,9 +81,9 @@ func completeNames(cmd *cli.Command) {
 	}
 }
 
-// secretNames returns the names one level below the folder that the word names.
-func secretNames(ctx context.Context, cl *client.Client) []string {
-	word := os.Getenv(wordVariable)
+// completeSecretPaths returns the names one level below the folder that the word names.
+func completeSecretPaths(ctx context.Context, cl *client.Client) []string {
+	word := os.Getenv(completionWordEnv)
 	answer, err := cl.List(ctx, types.ListRequest{Prefix: word[:strings.LastIndexByte(word, '/')+1], Folders: true, Limit: 1000})
 	if err != nil {
 		return nil
@@ -91,7 +91,7 @@ func secretNames(ctx context.Context, cl *client.Client) []string {
 	return answer.Keys
 }
 
-func peerNames(ctx context.Context, cl *client.Client) (ids []string) {
+func completePeerIDs(ctx context.Context, cl *client.Client) (ids []string) {
 	status, err := cl.Status(ctx)
 	if err != nil {
 		return nil

@@ -24,24 +24,24 @@ import (
 func devCommand() *cli.Command {
 	dir := &cli.StringFlag{Name: "dir", Aliases: []string{"d"}, Value: devcluster.DefaultDir, Usage: "`DIRECTORY` of the cluster"}
 	process := func(op, usage string) *cli.Command {
-		return &cli.Command{Name: op, Usage: usage, ArgsUsage: "NAME...|all", Flags: []cli.Flag{dir}, Action: devProcess(op)}
+		return &cli.Command{Name: op, Usage: usage, ArgsUsage: "NAME...|all", Flags: []cli.Flag{dir}, Action: devProcessAction(op)}
 	}
 	return &cli.Command{Name: "dev", Usage: "run a whole cluster on this machine, for development", Subcommands: []*cli.Command{
-		{Name: "up", Usage: "start a cluster: new, or as it was stopped", Flags: append([]cli.Flag{dir}, upFlags()...), Action: devUp},
+		{Name: "up", Usage: "start a cluster: new, or as it was stopped", Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devUp},
 		{Name: "down", Usage: "stop the cluster; its data stays", Flags: []cli.Flag{dir}, Action: devDown},
 		{Name: "status", Usage: "show the processes and the cluster", Flags: []cli.Flag{dir}, Action: devStatus},
 		{Name: "env", Usage: "print what a shell needs to use the cluster: eval \"$(spikectl dev env)\"",
 			Flags:  []cli.Flag{dir, &cli.StringFlag{Name: "role", Value: "superuser", Usage: "`ROLE` to be: " + strings.Join(devRoles, ", ")}},
 			Action: devEnv},
 		{Name: "identity", Usage: "identities of applications", Subcommands: []*cli.Command{
-			{Name: "add", Usage: "give an application an identity and print its SPIFFE_ENDPOINT_SOCKET", ArgsUsage: "workload/NAME|ROLE", Action: devIdentity,
+			{Name: "add", Usage: "give an application an identity and print its SPIFFE_ENDPOINT_SOCKET", ArgsUsage: "workload/NAME|ROLE", Action: devAddIdentity,
 				Flags: []cli.Flag{dir, &cli.StringFlag{Name: "write", Usage: "write its certificate, key and trust bundle as PEM files into `DIRECTORY`; they end with the hour"}}},
 		}},
-		{Name: "start", Usage: "start processes that ended, and wait until peers serve", ArgsUsage: "NAME...|all", Action: devProcess("start"),
+		{Name: "start", Usage: "start processes that ended, and wait until peers serve", ArgsUsage: "NAME...|all", Action: devProcessAction("start"),
 			Flags: []cli.Flag{dir, &cli.DurationFlag{Name: "wait", Value: 30 * time.Second, Usage: "`DURATION` to wait at most; 0: not at all"}}},
 		process("stop", "stop processes gracefully"),
 		process("kill", "kill processes at once (SIGKILL)"),
-		{Name: "supervise", Hidden: true, Flags: append([]cli.Flag{dir}, upFlags()...), Action: devSupervise},
+		{Name: "supervise", Hidden: true, Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devSupervise},
 	}}
 }
 
@@ -60,16 +60,16 @@ func rolePath(role string) (string, bool) {
 	return "", false
 }
 
-func devDial(c *cli.Context, least, most int) (*devcluster.Remote, error) {
-	if err := errors.Join(checkFormat(c), arguments(c, least, most)); err != nil {
+func devDial(c *cli.Context, least, most int) (*devcluster.ControlClient, error) {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, least, most)); err != nil {
 		return nil, err
 	}
 	return devcluster.Dial(c.String("dir"))
 }
 
-// stopWithin is the longest time for 'dev down'. Even stopping every process by force takes
+// devStopTimeout is the longest time for 'dev down'. Even stopping every process by force takes
 // less.
-const stopWithin = 90 * time.Second
+const devStopTimeout = 90 * time.Second
 
 func devDown(c *cli.Context) error {
 	remote, err := devDial(c, 0, 0)
@@ -77,7 +77,7 @@ func devDown(c *cli.Context) error {
 		return err
 	}
 	fmt.Fprintln(c.App.ErrWriter, "stopping the peers, then the Keepers …")
-	ctx, cancel := context.WithTimeout(c.Context, stopWithin)
+	ctx, cancel := context.WithTimeout(c.Context, devStopTimeout)
 	defer cancel()
 	if err := remote.Stop(ctx); err != nil {
 		return err
@@ -86,8 +86,8 @@ func devDown(c *cli.Context) error {
 	return nil
 }
 
-// devStatusAnswer is the document of "dev status".
-type devStatusAnswer struct {
+// devStatusResponse is the document of "dev status".
+type devStatusResponse struct {
 	devcluster.Report
 	Cluster *types.Status `json:"cluster"` // null if no peer answers
 }
@@ -97,7 +97,7 @@ func devStatus(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	var answer devStatusAnswer
+	var answer devStatusResponse
 	if answer.Report, err = remote.Report(); err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func devStatus(c *cli.Context) error {
 	if failed == nil {
 		answer.Cluster = &status
 	}
-	err = show(c, answer, func(w io.Writer) {
+	err = printResult(c, answer, func(w io.Writer) {
 		rows := [][]string{{"PROCESS", "PID", "STATE", "ADDRESS"}}
 		for _, p := range answer.Processes {
 			pid, state := "-", string(p.State)
@@ -115,11 +115,11 @@ func devStatus(c *cli.Context) error {
 				pid = strconv.Itoa(p.PID)
 			}
 			if p.State == process.Died {
-				state = endText(p.Detail)
+				state = formatProcessExit(p.Detail)
 			}
 			rows = append(rows, []string{p.Name, pid, state, p.Address})
 		}
-		table(w, rows...)
+		printTable(w, rows...)
 		if failed == nil {
 			fmt.Fprintln(w)
 			printStatus(w, status)
@@ -128,9 +128,9 @@ func devStatus(c *cli.Context) error {
 	return errors.Join(err, failed)
 }
 
-// endText describes how a process ended without a dev command. Exit status 0 means that it was
+// formatProcessExit describes how a process ended without a dev command. Exit status 0 means that it was
 // stopped in another way, so it did not die.
-func endText(how string) string {
+func formatProcessExit(how string) string {
 	if how == "exit status 0" {
 		return "ended (" + how + ")"
 	}
@@ -140,41 +140,41 @@ func endText(how string) string {
 func devEnv(c *cli.Context) error {
 	path, ok := rolePath(c.String("role"))
 	if !ok {
-		return usage("there is no role %q: choose one of %s; 'spikectl dev identity add' makes identities for applications", c.String("role"), strings.Join(devRoles, ", "))
+		return usageErrorf("there is no role %q: choose one of %s; 'spikectl dev identity add' makes identities for applications", c.String("role"), strings.Join(devRoles, ", "))
 	}
 	remote, err := devDial(c, 0, 0)
 	if err != nil {
 		return err
 	}
-	socket, shape, err := remote.Socket(path)
+	socket, shape, err := remote.IdentitySocket(path)
 	if err != nil {
 		return err
 	}
 	type variable struct{ name, value string }
 	variables := []variable{
 		{"SPIFFE_ENDPOINT_SOCKET", socket},
-		{"SPIKE_NEXUS_API_URLS", strings.Join(shape.APIs(), ",")},
-		{"SPIKE_NEXUS_API_URL", shape.API(1)},
+		{"SPIKE_NEXUS_API_URLS", strings.Join(shape.APIURLs(), ",")},
+		{"SPIKE_NEXUS_API_URL", shape.APIURL(1)},
 		{"SPIKE_TRUST_ROOT", localcluster.TrustDomain},
 	}
 	for _, of := range []string{"NEXUS", "KEEPER", "PILOT", "BOOTSTRAP", "LITE_WORKLOAD"} {
 		variables = append(variables, variable{"SPIKE_TRUST_ROOT_" + of, localcluster.TrustDomain})
 	}
-	if shape.Objects {
+	if shape.WithGateway {
 		variables = append(variables, []variable{
-			{"SPIKE_GATEWAY_URLS", shape.Control()},
-			{"AWS_ENDPOINT_URL_S3", shape.S3()},
-			{"AWS_CA_BUNDLE", remote.AuthorityFile()},
+			{"SPIKE_GATEWAY_URLS", shape.GatewayAdminURL()},
+			{"AWS_ENDPOINT_URL_S3", shape.S3URL()},
+			{"AWS_CA_BUNDLE", remote.CACertFile()},
 			{"AWS_DEFAULT_REGION", "us-east-1"},
-			{"AWS_CONFIG_FILE", remote.ProfileFile()},
-			{"AWS_PROFILE", devcluster.Profile},
+			{"AWS_CONFIG_FILE", remote.AWSConfigFile()},
+			{"AWS_PROFILE", devcluster.AWSProfile},
 		}...)
 	}
 	document := map[string]string{}
 	for _, v := range variables {
 		document[v.name] = v.value
 	}
-	return show(c, document, func(w io.Writer) {
+	return printResult(c, document, func(w io.Writer) {
 		for _, v := range variables {
 			fmt.Fprintf(w, "export %s=%s\n", v.name, shellQuote(v.value))
 		}
@@ -184,7 +184,7 @@ func devEnv(c *cli.Context) error {
 // shellQuote quotes s as one word for a POSIX shell.
 func shellQuote(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 
-func devIdentity(c *cli.Context) error {
+func devAddIdentity(c *cli.Context) error {
 	remote, err := devDial(c, 1, 1)
 	if err != nil {
 		return err
@@ -201,7 +201,7 @@ func devIdentity(c *cli.Context) error {
 		return writeIdentity(c, socket, dir)
 	}
 	id := "spiffe://" + localcluster.TrustDomain + path
-	return show(c, map[string]string{"spiffeId": id, "socket": socket}, func(w io.Writer) {
+	return printResult(c, map[string]string{"spiffeId": id, "socket": socket}, func(w io.Writer) {
 		fmt.Fprintln(w, socket)
 		fmt.Fprintf(c.App.ErrWriter, "%s: run it with SPIFFE_ENDPOINT_SOCKET=%s\n", id, shellQuote(socket))
 	})
@@ -236,7 +236,7 @@ func writeIdentity(c *cli.Context, socket, dir string) error {
 			return err
 		}
 	}
-	return show(c, map[string]any{"spiffeId": svid.ID.String(), "files": names}, func(w io.Writer) {
+	return printResult(c, map[string]any{"spiffeId": svid.ID.String(), "files": names}, func(w io.Writer) {
 		for _, name := range names {
 			fmt.Fprintln(w, name)
 		}
@@ -252,26 +252,26 @@ func identityPath(s string) (string, error) {
 	path, whole := strings.CutPrefix(s, "spiffe://"+localcluster.TrustDomain)
 	path = "/" + strings.TrimPrefix(path, "/")
 	if strings.Contains(path, "//") || !whole && strings.Count(path, "/") < 2 {
-		return "", usage("an identity is written workload/NAME, or is a role: %s", strings.Join(devRoles, ", "))
+		return "", usageErrorf("an identity is written workload/NAME, or is a role: %s", strings.Join(devRoles, ", "))
 	}
 	return path, nil
 }
 
-var devDone = map[string]string{"start": "runs", "stop": "is stopped", "kill": "is killed"}
+var devResultMessages = map[string]string{"start": "runs", "stop": "is stopped", "kill": "is killed"}
 
-func devProcess(op string) cli.ActionFunc {
+func devProcessAction(op string) cli.ActionFunc {
 	return func(c *cli.Context) error {
 		remote, err := devDial(c, 1, maxDevProcesses)
 		if err != nil {
 			return err
 		}
-		names, err := devNames(c, remote)
+		names, err := selectedDevProcesses(c, remote)
 		if err != nil {
 			return err
 		}
 		list := make([]process.Info, len(names))
 		for i, name := range names { // start all first: some need others to serve
-			if list[i], err = remote.Do(op, name); err != nil {
+			if list[i], err = remote.ControlProcess(op, name); err != nil {
 				return err
 			}
 		}
@@ -280,16 +280,16 @@ func devProcess(op string) cli.ActionFunc {
 		for _, p := range list {
 			serves := ""
 			if op == "start" && !strings.HasPrefix(p.Name, "keeper-") && c.Duration("wait") > 0 {
-				if serves = " and serves"; remote.Await(ctx, p) != nil {
+				if serves = " and serves"; remote.AwaitProcess(ctx, p) != nil {
 					serves = "; it does not serve yet: see 'spikectl dev status'"
 				}
 			}
-			err := show(c, p, func(io.Writer) {
+			err := printResult(c, p, func(io.Writer) {
 				pid := ""
 				if p.PID != 0 {
 					pid = fmt.Sprintf(" (pid %d)", p.PID)
 				}
-				fmt.Fprintf(c.App.ErrWriter, "%s %s%s%s\n", p.Name, devDone[op], pid, serves)
+				fmt.Fprintf(c.App.ErrWriter, "%s %s%s%s\n", p.Name, devResultMessages[op], pid, serves)
 			})
 			if err != nil {
 				return err
@@ -302,8 +302,8 @@ func devProcess(op string) cli.ActionFunc {
 // maxDevProcesses is more than the number of processes in a development cluster.
 const maxDevProcesses = 64
 
-// devNames returns the names of the processes that the arguments select.
-func devNames(c *cli.Context, remote *devcluster.Remote) ([]string, error) {
+// selectedDevProcesses returns the names of the processes that the arguments select.
+func selectedDevProcesses(c *cli.Context, remote *devcluster.ControlClient) ([]string, error) {
 	if !slices.Equal(c.Args().Slice(), []string{"all"}) {
 		return c.Args().Slice(), nil
 	}
@@ -315,8 +315,8 @@ func devNames(c *cli.Context, remote *devcluster.Remote) ([]string, error) {
 	return names, err
 }
 
-// invoked returns the name by which the user started this program, for commands to copy.
-func invoked() string {
+// programName returns the name by which the user started this program, for commands to copy.
+func programName() string {
 	if name := os.Args[0]; filepath.Base(name) == "spikectl" {
 		return name
 	}

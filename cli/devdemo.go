@@ -16,10 +16,10 @@ import (
 
 func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 	if o.Peers != 0 && o.Peers < 3 {
-		return usage("the tour kills the leader and goes on: that takes at least 3 peers")
+		return usageErrorf("the tour kills the leader and goes on: that takes at least 3 peers")
 	}
 	if !c.IsSet("base-port") {
-		o.BasePort, o.Passing = devcluster.FreePorts, true // allows another cluster to run at the same time
+		o.BasePort, o.TemporaryPorts = devcluster.FreePorts, true // allows another cluster to run at the same time
 	}
 	if !c.IsSet("dir") {
 		var scratch string
@@ -39,7 +39,7 @@ func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 		s.Seconds = s.took.Seconds()
 		steps = append(steps, s)
 		if c.String("format") == "table" {
-			printStep(c.App.Writer, "✓", s)
+			printTourStep(c.App.Writer, "✓", s)
 		}
 	}}
 	begin := time.Now()
@@ -47,30 +47,30 @@ func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 	if err != nil {
 		return err
 	}
-	warnDevelopment(o.Say, o.Dir)
-	err = t.walk(c.Context, begin, c.Duration("wait"))
+	printDevWarnings(o.Logf, o.Dir)
+	err = t.run(c.Context, begin, c.Duration("wait"))
 	stopping := time.Now()
-	if stopped := t.cluster.Close(secondSignal()); err == nil {
+	if stopped := t.cluster.Close(notifyOnNextInterrupt()); err == nil {
 		if err = stopped; err == nil {
-			t.report(tourStep{What: "everything is stopped again", took: time.Since(stopping)})
+			t.report(tourStep{Description: "everything is stopped again", took: time.Since(stopping)})
 		}
 	}
 	if err != nil {
 		if c.Context.Err() != nil {
-			return usage("interrupted; everything is stopped")
+			return usageErrorf("interrupted; everything is stopped")
 		}
 		return fmt.Errorf("the tour failed: %w\n  everything is stopped; data and logs are in %s", err, o.Dir)
 	}
-	return show(c, map[string]any{"steps": steps}, func(io.Writer) {})
+	return printResult(c, map[string]any{"steps": steps}, func(io.Writer) {})
 }
 
-// printStep prints a sentence, and its duration in a column on the right.
-func printStep(w io.Writer, mark string, s tourStep) {
+// printTourStep prints a sentence, and its duration in a column on the right.
+func printTourStep(w io.Writer, mark string, s tourStep) {
 	const width = 100
 	took := s.took.Round(time.Millisecond).String()
 	if s.took >= time.Second {
 		took = fmt.Sprintf("%.1fs", s.took.Seconds())
 	}
-	space := max(2, width-utf8.RuneCountInString(s.What)-len(took))
-	fmt.Fprintf(w, "%s %s%s%s\n", mark, s.What, strings.Repeat(" ", space), took)
+	space := max(2, width-utf8.RuneCountInString(s.Description)-len(took))
+	fmt.Fprintf(w, "%s %s%s%s\n", mark, s.Description, strings.Repeat(" ", space), took)
 }

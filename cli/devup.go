@@ -23,7 +23,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/identity/devca"
 )
 
-func upFlags() []cli.Flag {
+func devUpFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.IntFlag{Name: "peers", Value: 3, Usage: "`NUMBER` of Nexus peers"},
 		&cli.IntFlag{Name: "keepers", Value: 3, Usage: "`NUMBER` of Keepers"},
@@ -37,21 +37,21 @@ func upFlags() []cli.Flag {
 
 // devOptions reads the flags. Options that are not set keep the values of the directory.
 func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options, err error) {
-	if err := errors.Join(checkFormat(c), arguments(c, 0, 0)); err != nil {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return o, err
 	}
 	self, err := os.Executable()
 	if err != nil {
 		return o, err
 	}
-	o = devcluster.Options{Dir: c.String("dir"), BasePort: devcluster.KeepPorts, Binaries: filepath.Dir(self), Objects: c.Bool("objects"), Say: say}
+	o = devcluster.Options{Dir: c.String("dir"), BasePort: devcluster.KeepPorts, BinDir: filepath.Dir(self), WithGateway: c.Bool("objects"), Logf: say}
 	for _, n := range []struct {
 		flag string
 		to   *int
 	}{{"peers", &o.Peers}, {"keepers", &o.Keepers}} {
 		if c.IsSet(n.flag) {
 			if *n.to = c.Int(n.flag); *n.to < 1 {
-				return o, usage("--%s is at least 1", n.flag)
+				return o, usageErrorf("--%s is at least 1", n.flag)
 			}
 		}
 	}
@@ -75,9 +75,9 @@ func devUp(c *cli.Context) error {
 	}
 	switch {
 	case c.Bool("demo") && c.Bool("detach"):
-		return usage("--demo stops its cluster at the end: it does not go with --detach")
-	case c.Bool("demo") && o.Objects:
-		return usage("the tour is about secrets: --demo does not go with --objects")
+		return usageErrorf("--demo stops its cluster at the end: it does not go with --detach")
+	case c.Bool("demo") && o.WithGateway:
+		return usageErrorf("the tour is about secrets: --demo does not go with --objects")
 	case c.Bool("demo"):
 		return devDemo(c, o)
 	case c.Bool("detach"):
@@ -87,7 +87,7 @@ func devUp(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	warnDevelopment(say, o.Dir)
+	printDevWarnings(say, o.Dir)
 	ctx, cancel := context.WithTimeout(c.Context, c.Duration("wait"))
 	defer cancel()
 	status, err := s.BringUp(ctx)
@@ -95,28 +95,28 @@ func devUp(c *cli.Context) error {
 		return errors.Join(err, s.Close(nil))
 	}
 	if err == nil {
-		err = show(c, status, func(w io.Writer) { welcome(c, w, status); fmt.Fprintln(w, "\nCtrl-C stops it.") })
+		err = printResult(c, status, func(w io.Writer) { printWelcome(c, w, status); fmt.Fprintln(w, "\nCtrl-C stops it.") })
 		select {
 		case <-c.Context.Done():
-		case <-s.Down():
+		case <-s.StopRequested():
 		}
 	} else {
 		err = nil // interrupted by the user
 	}
 	say("\nstopping the peers, then the Keepers … (Ctrl-C again: at once)")
-	err = errors.Join(err, s.Close(secondSignal()))
+	err = errors.Join(err, s.Close(notifyOnNextInterrupt()))
 	say("everything is stopped; the data stays in %s", o.Dir)
 	return err
 }
 
-func warnDevelopment(say func(string, ...any), dir string) {
+func printDevWarnings(say func(string, ...any), dir string) {
 	say("%s", devca.Warning)
 	say(devcluster.Warning, filepath.Join(dir, "recovery"))
 	say("")
 }
 
-// secondSignal returns a channel that is closed at the next Ctrl-C.
-func secondSignal() <-chan struct{} {
+// notifyOnNextInterrupt returns a channel that is closed at the next Ctrl-C.
+func notifyOnNextInterrupt() <-chan struct{} {
 	signals, hurry := make(chan os.Signal, 1), make(chan struct{})
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
 	go func() { <-signals; close(hurry) }()
@@ -155,7 +155,7 @@ func devDetach(c *cli.Context, say func(string, ...any)) error {
 	}
 	stopped := context.AfterFunc(c.Context, func() { supervisor.Process.Signal(syscall.SIGTERM) })
 	defer stopped()
-	if err := follow(words, say, func() { warnDevelopment(say, dir) }); err != nil {
+	if err := relaySupervisorOutput(words, say, func() { printDevWarnings(say, dir) }); err != nil {
 		supervisor.Wait()
 		return err
 	}
@@ -172,34 +172,34 @@ func devDetach(c *cli.Context, say func(string, ...any)) error {
 	if err != nil {
 		return err
 	}
-	return show(c, status, func(w io.Writer) {
-		welcome(c, w, status)
-		fmt.Fprintf(w, "\nIt runs in the background: %s dev down%s stops it.\n", invoked(), dirFlag(c))
+	return printResult(c, status, func(w io.Writer) {
+		printWelcome(c, w, status)
+		fmt.Fprintf(w, "\nIt runs in the background: %s dev down%s stops it.\n", programName(), dirFlagSuffix(c))
 	})
 }
 
 // Prefixes of a supervisor's messages to the program that started it. Each message is one line.
 const (
-	saysProgress = "progress: "
-	saysFailed   = "failed: "
-	saysServing  = "serving"
+	supervisorProgressPrefix = "progress: "
+	supervisorFailedPrefix   = "failed: "
+	supervisorReadyLine      = "serving"
 )
 
-// follow prints the supervisor's messages. It calls started before the first progress message.
-func follow(words io.Reader, say func(string, ...any), started func()) error {
+// relaySupervisorOutput prints the supervisor's messages. It calls started before the first progress message.
+func relaySupervisorOutput(words io.Reader, say func(string, ...any), started func()) error {
 	lines := bufio.NewScanner(words)
 	first := sync.OnceFunc(started)
 	for lines.Scan() {
 		line := lines.Text()
-		if line == saysServing {
+		if line == supervisorReadyLine {
 			return nil
 		}
-		if what, ok := strings.CutPrefix(line, saysFailed); ok {
+		if what, ok := strings.CutPrefix(line, supervisorFailedPrefix); ok {
 			what, err := strconv.Unquote(what)
 			return errors.Join(errors.New(what), err)
 		}
 		first()
-		say("%s", strings.TrimPrefix(line, saysProgress))
+		say("%s", strings.TrimPrefix(line, supervisorProgressPrefix))
 	}
 	return errors.New("the supervisor ended before the cluster served; see logs/supervisor.log in the directory")
 }
@@ -210,7 +210,7 @@ func devSupervise(c *cli.Context) error {
 	starter := os.NewFile(3, "starter")
 	// Without a starter, the runtime may have opened a file as this descriptor.
 	if info, err := starter.Stat(); err != nil || info.Mode()&os.ModeNamedPipe == 0 {
-		return usage("'spikectl dev up --detach' runs this")
+		return usageErrorf("'spikectl dev up --detach' runs this")
 	}
 	syscall.CloseOnExec(3)
 	var mu sync.Mutex
@@ -221,15 +221,15 @@ func devSupervise(c *cli.Context) error {
 		defer mu.Unlock()
 		fmt.Fprintf(log, time.Now().UTC().Format(time.RFC3339)+" "+format+"\n", args...)
 		if rising {
-			fmt.Fprintf(starter, saysProgress+format+"\n", args...)
+			fmt.Fprintf(starter, supervisorProgressPrefix+format+"\n", args...)
 		}
 	}
 	fail := func(err error) error {
 		mu.Lock()
 		defer mu.Unlock()
-		fmt.Fprintln(starter, saysFailed+strconv.Quote(err.Error()))
+		fmt.Fprintln(starter, supervisorFailedPrefix+strconv.Quote(err.Error()))
 		fmt.Fprintln(log, err)
-		return exitStatus(ExitLocal)
+		return exitStatusError(ExitLocal)
 	}
 	o, err := devOptions(c, say)
 	if err != nil {
@@ -258,39 +258,39 @@ func devSupervise(c *cli.Context) error {
 	mu.Unlock()
 	say("the cluster serves")
 	mu.Lock()
-	fmt.Fprintln(starter, saysServing)
+	fmt.Fprintln(starter, supervisorReadyLine)
 	starter.Close()
 	mu.Unlock()
 	select {
 	case <-c.Context.Done():
-	case <-s.Down():
+	case <-s.StopRequested():
 	}
 	say("stopping")
-	err = s.Close(secondSignal())
+	err = s.Close(notifyOnNextInterrupt())
 	say("stopped")
 	return err
 }
 
-// dirFlag returns --dir for commands to copy, if the user has set it.
-func dirFlag(c *cli.Context) string {
+// dirFlagSuffix returns --dir for commands to copy, if the user has set it.
+func dirFlagSuffix(c *cli.Context) string {
 	if !c.IsSet("dir") {
 		return ""
 	}
-	return " --dir " + shellWord(c.String("dir"))
+	return " --dir " + shellQuoteIfNeeded(c.String("dir"))
 }
 
-// shellWord quotes s only if a shell would otherwise change it.
-func shellWord(s string) string {
+// shellQuoteIfNeeded quotes s only if a shell would otherwise change it.
+func shellQuoteIfNeeded(s string) string {
 	if strings.Trim(s, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._/-+:,@%") == "" && s != "" {
 		return s
 	}
 	return shellQuote(s)
 }
 
-// welcome prints the state of the cluster and commands to try.
-func welcome(c *cli.Context, w io.Writer, status types.Status) {
+// printWelcome prints the state of the cluster and commands to try.
+func printWelcome(c *cli.Context, w io.Writer, status types.Status) {
 	printStatus(w, status)
-	self, dir := shellWord(invoked()), dirFlag(c)
+	self, dir := shellQuoteIfNeeded(programName()), dirFlagSuffix(c)
 	fmt.Fprintf(w, `
 Try this, in another shell:
 

@@ -161,7 +161,7 @@ func TestDocumentsNameWhatExists(t *testing.T) {
 	// As code, or as a line of its own.
 	target := regexp.MustCompile("(?m)(?:`|^(?: {4})?(?:\\$ )?)(make [a-z/-]+)")
 	source := regexp.MustCompile("`([\\w./-]+/[\\w.-]+\\.(?:go|md|sh|json|ya?ml|proto|txt))`")
-	for _, name := range documents(t) {
+	for _, name := range markdownFiles(t) {
 		text, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
@@ -185,8 +185,8 @@ func TestDocumentsNameWhatExists(t *testing.T) {
 	}
 }
 
-// documents are the pages for users and contributors.
-func documents(t *testing.T) []string {
+// markdownFiles are the pages for users and contributors.
+func markdownFiles(t *testing.T) []string {
 	var all []string
 	for _, pattern := range []string{"../*.md", "../docs/*.md", "../*/README.md", "../*/*/README.md", "../*/*/*/README.md"} {
 		files, err := filepath.Glob(pattern)
@@ -207,7 +207,7 @@ func TestLinks(t *testing.T) {
 	link := regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	heading := regexp.MustCompile(`(?m)^#+ (.+)$`)
 	dropped := regexp.MustCompile(`[^\p{L}\p{N}_ -]`)
-	for _, name := range documents(t) {
+	for _, name := range markdownFiles(t) {
 		text, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
@@ -265,7 +265,7 @@ func TestLongOperatorsPages(t *testing.T) {
 	}
 	t.Cleanup(func() { os.RemoveAll(here) })
 	// The pages use the ports 9453 to 9486.
-	script = regexp.MustCompile(`\b94([4-8]\d?)\b`).ReplaceAllString(script, freeHundred(t)+"$1")
+	script = regexp.MustCompile(`\b94([4-8]\d?)\b`).ReplaceAllString(script, freePortRange(t)+"$1")
 	ctx, cancel := context.WithTimeout(t.Context(), 6*time.Minute) // some commands are repeated until they succeed
 	defer cancel()
 	shell := exec.CommandContext(ctx, "bash", "-c", "trap 'kill -9 $(cat *.pid); spikectl dev down --dir authority' EXIT\ntrap 'exit 1' TERM\n"+script)
@@ -277,9 +277,9 @@ func TestLongOperatorsPages(t *testing.T) {
 	}
 }
 
-// freeHundred finds a hundred ports of which none is in use, below those that the system gives out, and returns
+// freePortRange finds a hundred ports of which none is in use, below those that the system gives out, and returns
 // what all of them begin with.
-func freeHundred(t *testing.T) string {
+func freePortRange(t *testing.T) string {
 	for range 100 {
 		hundred, free := 110+rand.IntN(200), true
 		for port := hundred * 100; port < (hundred+1)*100 && free; port++ {

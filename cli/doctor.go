@@ -16,42 +16,42 @@ func doctorCommand() *cli.Command {
 		Description: "Run it where the peer runs or will run, as the same user, with the same environment and the arguments of\n" +
 			"nexus after --. It checks the clock, the disk, memory, the identity, ports, other peers, Keepers and the\n" +
 			"archive, and says what to do. Exit status 2: the peer would not run, or not safely.",
-		Action: examine}
+		Action: runDoctor}
 }
 
-func examine(c *cli.Context) error {
+func runDoctor(c *cli.Context) error {
 	if err := checkFormat(c); err != nil {
 		return err
 	}
-	parsing.Lock()
+	parserMu.Lock()
 	cfg, err := node.ParseArguments(c.Context, c.Args().Slice())
-	parsing.Unlock()
+	parserMu.Unlock()
 	if err != nil {
-		return usage("the settings of nexus: %w", err)
+		return usageErrorf("the settings of nexus: %w", err)
 	}
-	found := node.Examine(c.Context, cfg)
-	if err := show(c, found, func(w io.Writer) { printExamined(w, found) }); err != nil {
+	found := node.Diagnose(c.Context, cfg)
+	if err := printResult(c, found, func(w io.Writer) { printDoctorFindings(w, found) }); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(found, func(f node.Finding) bool { return f.Rating == node.Bad }) {
-		return exitStatus(ExitRemote)
+	if slices.ContainsFunc(found, func(f node.Finding) bool { return f.Rating == node.RatingBad }) {
+		return exitStatusError(ExitRemote)
 	}
 	return nil
 }
 
-// printExamined prints a table, and below it what to do.
-func printExamined(w io.Writer, found []node.Finding) {
+// printDoctorFindings prints a table, and below it what to do.
+func printDoctorFindings(w io.Writer, found []node.Finding) {
 	rows := [][]string{{"CHECK", "RESULT", "DETAIL"}}
 	for _, f := range found {
 		rating := f.Rating
-		if rating != node.Good {
+		if rating != node.RatingGood {
 			rating = strings.ToUpper(rating)
 		}
 		rows = append(rows, []string{f.Check, rating, f.Detail})
 	}
-	table(w, rows...)
+	printTable(w, rows...)
 	for _, f := range found {
-		if f.Rating != node.Good {
+		if f.Rating != node.RatingGood {
 			fmt.Fprintf(w, "\n%s: %s\n", f.Check, f.Advice)
 		}
 	}

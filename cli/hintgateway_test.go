@@ -17,12 +17,12 @@ import (
 
 // superuserFlags returns the flags with which the superuser reaches the first peer.
 func superuserFlags(c *nodetest.Cluster) []string {
-	return []string{"--socket", c.Socket(nodetest.Role("superuser")), "--address", c.Address(0),
-		"--trust-root", nodetest.Domain, "--timeout", nodetest.Patience.String()}
+	return []string{"--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--address", c.Address(0),
+		"--trust-root", nodetest.TrustDomain, "--timeout", nodetest.Timeout.String()}
 }
 
-// advisedArguments returns the arguments of the first command that text advises.
-func advisedArguments(t *testing.T, text string) []string {
+// argsFromHint returns the arguments of the first command that text advises.
+func argsFromHint(t *testing.T, text string) []string {
 	t.Helper()
 	m := regexp.MustCompile(`'spikectl ([^']+)'`).FindStringSubmatch(text)
 	if m == nil {
@@ -32,10 +32,10 @@ func advisedArguments(t *testing.T, text string) []string {
 }
 
 // The gateway begins a drain, and its answer is lost. The advised command shows the drain.
-func TestLongHintAfterALostAnswerOfTheGateway(t *testing.T) {
+func TestLongHintAfterLostGatewayResponse(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Keepers: 1})
-	control := &fakeControl{stores: []objects.Store{{Name: "ch-1", State: "active", Blobs: 9}}}
+	control := &fakeAdminAPI{stores: []objects.Backend{{Name: "ch-1", State: "active", Blobs: 9}}}
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == objects.RouteDrain {
 			control.ServeHTTP(httptest.NewRecorder(), r)
@@ -45,7 +45,7 @@ func TestLongHintAfterALostAnswerOfTheGateway(t *testing.T) {
 	})}
 	defer server.Close()
 	listener := nodetest.Listen(t, "127.0.0.1:0")
-	go server.Serve(tls.NewListener(listener, c.Source(identity.GatewayPath).Server(nodetest.Anyone)))
+	go server.Serve(tls.NewListener(listener, c.IdentitySource(identity.GatewayPath).Server(nodetest.AllowAnyID)))
 	run := func(want int, pattern string, args ...string) string {
 		t.Helper()
 		var out strings.Builder
@@ -57,5 +57,5 @@ func TestLongHintAfterALostAnswerOfTheGateway(t *testing.T) {
 		return out.String()
 	}
 	hint := run(cli.ExitRemote, "the change may have been made", "object", "store", "drain", "ch-1")
-	run(cli.ExitOK, "ch-1 +draining", advisedArguments(t, hint)...)
+	run(cli.ExitOK, "ch-1 +draining", argsFromHint(t, hint)...)
 }

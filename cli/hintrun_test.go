@@ -33,8 +33,8 @@ var hintPattern = regexp.MustCompile(`'spikectl ([^']+?)(?:'|$)`)
 // sources are the packages whose messages reach operators.
 var sources = []string{"api", "cli", "client", "cluster", "internal", "seal", "secret", "snapshot"}
 
-// hints returns the commands that messages advise, with the places of the advice.
-func hints(t *testing.T) map[string][]string {
+// collectHints returns the commands that messages advise, with the places of the advice.
+func collectHints(t *testing.T) map[string][]string {
 	t.Helper()
 	found := map[string][]string{}
 	for _, dir := range sources {
@@ -72,8 +72,8 @@ func hints(t *testing.T) map[string][]string {
 	return found
 }
 
-// filled replaces the parts of a hint that the reader fills in by real values.
-func filled(dir, hint string) (args []string) {
+// fillPlaceholders replaces the parts of a hint that the reader fills in by real values.
+func fillPlaceholders(dir, hint string) (args []string) {
 	for _, word := range strings.Fields(hint) {
 		switch {
 		case word == "HOST:PORT":
@@ -100,7 +100,7 @@ func TestHintsAreCommands(t *testing.T) {
 			return
 		}
 		var out bytes.Buffer
-		args := append([]string{"--socket", "unix:/nowhere", "--address", "https://127.0.0.1:1"}, filled(t.TempDir(), hint)...)
+		args := append([]string{"--socket", "unix:/nowhere", "--address", "https://127.0.0.1:1"}, fillPlaceholders(t.TempDir(), hint)...)
 		cli.Main(t.Context(), args, strings.NewReader(""), &out, &out)
 		for _, w := range append(wrong, always...) {
 			if strings.Contains(out.String(), w) {
@@ -108,10 +108,10 @@ func TestHintsAreCommands(t *testing.T) {
 			}
 		}
 	}
-	for hint, places := range hints(t) {
+	for hint, places := range collectHints(t) {
 		check(hint, places[0], "too few arguments", "too many arguments", "flag needs an argument", "say to whom", "NAME:")
 	}
-	for _, name := range documents(t) {
+	for _, name := range markdownFiles(t) {
 		text, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
@@ -122,10 +122,10 @@ func TestHintsAreCommands(t *testing.T) {
 	}
 }
 
-// follow WORDS [ARGUMENT…] runs the command that begins with these words and that the last
+// relaySupervisorOutput WORDS [ARGUMENT…] runs the command that begins with these words and that the last
 // command has advised as 'spikectl …'. It takes the words in capitals from the environment
 // (THE_FILE for FILE, THE_ID for "--id …"), and adds the arguments at the end.
-func follow(ts *testscript.TestScript, neg bool, args []string) {
+func relaySupervisorOutput(ts *testscript.TestScript, neg bool, args []string) {
 	if len(args) == 0 {
 		ts.Fatalf("usage: follow WORDS [ARGUMENT...]")
 	}
@@ -151,14 +151,14 @@ func follow(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Fatalf("nothing advises 'spikectl %s…' here", args[0])
 }
 
-// shows PATTERN COMMAND… repeats a command until its output matches, whatever its exit status.
+// cmdShows PATTERN COMMAND… repeats a command until its output matches, whatever its exit status.
 // It keeps only the match and the rest of that line, so "follow" cannot take another hint.
-func shows(ts *testscript.TestScript, neg bool, args []string) {
+func cmdShows(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: shows PATTERN COMMAND...")
 	}
 	pattern := regexp.MustCompile("(?:" + args[0] + ").*")
-	deadline := time.Now().Add(nodetest.Patience)
+	deadline := time.Now().Add(nodetest.Timeout)
 	for {
 		err := ts.Exec(args[1], args[2:]...)
 		if text := pattern.FindString(ts.ReadFile("stdout") + ts.ReadFile("stderr")); text != "" {
@@ -166,14 +166,14 @@ func shows(ts *testscript.TestScript, neg bool, args []string) {
 			return
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("no match within %s; the command ends with %v", nodetest.Patience, err)
+			ts.Fatalf("no match within %s; the command ends with %v", nodetest.Timeout, err)
 		}
 		time.Sleep(50 * time.Millisecond) // a poll: the deadline above decides
 	}
 }
 
-// refuses NUMBER checks that a peer does not start, and prints its error.
-func refuses(ts *testscript.TestScript, _ bool, args []string) {
+// cmdRefuses NUMBER checks that a peer does not start, and prints its error.
+func cmdRefuses(ts *testscript.TestScript, _ bool, args []string) {
 	i, err := strconv.Atoi(args[0])
 	ts.Check(err)
 	if err = ts.Value("cluster").(*nodetest.Cluster).TryStart(i - 1); err == nil {
@@ -182,8 +182,8 @@ func refuses(ts *testscript.TestScript, _ bool, args []string) {
 	fmt.Fprintln(ts.Stderr(), err)
 }
 
-// configure SETTING VALUE changes a setting of all three peers, for their next start.
-func configure(ts *testscript.TestScript, _ bool, args []string) {
+// cmdConfigure SETTING VALUE changes a setting of all three peers, for their next start.
+func cmdConfigure(ts *testscript.TestScript, _ bool, args []string) {
 	for i := range 3 {
 		ts.Value("cluster").(*nodetest.Cluster).Configure(i, func(cfg *node.Config) {
 			switch args[0] {
@@ -200,13 +200,13 @@ func configure(ts *testscript.TestScript, _ bool, args []string) {
 	}
 }
 
-// peer and keeper start or stop a process of the script's own cluster. Their arguments are
+// cmdPeer and keeper start or stop a process of the script's own cluster. Their arguments are
 // "start" or "stop", and a number from 1.
-func peer(ts *testscript.TestScript, _ bool, args []string) {
+func cmdPeer(ts *testscript.TestScript, _ bool, args []string) {
 	startOrStop(ts, args, (*nodetest.Cluster).Start, (*nodetest.Cluster).Stop)
 }
 
-func keeper(ts *testscript.TestScript, _ bool, args []string) {
+func cmdKeeper(ts *testscript.TestScript, _ bool, args []string) {
 	startOrStop(ts, args, (*nodetest.Cluster).StartKeeper, (*nodetest.Cluster).StopKeeper)
 }
 
@@ -227,27 +227,27 @@ func startOrStop(ts *testscript.TestScript, args []string, start, stop func(*nod
 // advice given there.
 func TestSlowStates(t *testing.T) {
 	t.Parallel()
-	runStates(t, "testdata/states")
+	runStateScripts(t, "testdata/states")
 }
 
 // TestLongRareStates is like TestSlowStates, for states that take several restarts or damaged files.
 func TestLongRareStates(t *testing.T) {
 	t.Parallel()
-	runStates(t, "testdata/rare")
+	runStateScripts(t, "testdata/rare")
 }
 
-func runStates(t *testing.T, dir string) {
+func runStateScripts(t *testing.T, dir string) {
 	testscript.Run(t, testscript.Params{Dir: dir, Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
-			use(env, c)
+			setClusterEnv(env, c)
 			env.Values["cluster"] = c
 			for i := range 3 {
 				n := strconv.Itoa(i + 1)
 				env.Setenv("API"+n, c.Address(i))
 				env.Setenv("PEER"+n, c.PeerAddress(i))
 				env.Setenv("DATA"+n, c.DataDir(i))
-				env.Setenv("NEXUS"+n, c.Socket("/spike/nexus/nexus-"+n))
+				env.Setenv("NEXUS"+n, c.WorkloadSocket("/spike/nexus/nexus-"+n))
 			}
 			return nil
 		}})
@@ -298,7 +298,7 @@ func TestEveryHintIsFollowed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for hint, places := range hints(t) {
+	for hint, places := range collectHints(t) {
 		var path []string
 		for _, word := range strings.Fields(hint) {
 			if strings.ContainsAny(word[:1], "-%") || strings.ToUpper(word) == word || strings.Contains(word, "=") {
@@ -317,7 +317,7 @@ func TestEveryHintIsFollowed(t *testing.T) {
 }
 
 // doctor parses a second command line, that of nexus. The race detector judges this test.
-func TestCommandLinesAreParsedInTurn(t *testing.T) {
+func TestConcurrentCommandLinesParseSafely(t *testing.T) {
 	t.Parallel()
 	var runs sync.WaitGroup
 	for range 8 {

@@ -23,7 +23,7 @@ func TestHints(t *testing.T) {
 		{fmt.Errorf("data: %w", cluster.ErrDirInUse), "stop the peer first"},
 		{&secret.Error{Code: secret.CodeUnavailable}, "a majority of the peers must be up"},
 		{&secret.Error{Code: secret.CodeSealed}, "'spikectl operator unseal'"},
-		{needsRole(&secret.Error{Code: secret.CodeDenied}, "superuser, admin or operator"), `eval "$(spikectl dev env --role superuser)"`},
+		{withRoleHint(&secret.Error{Code: secret.CodeDenied}, "superuser, admin or operator"), `eval "$(spikectl dev env --role superuser)"`},
 	} {
 		if got := hintFor(x.err); !strings.Contains(got, x.want) {
 			t.Errorf("%v: %q", x.err, got)
@@ -32,22 +32,22 @@ func TestHints(t *testing.T) {
 }
 
 // A sealed peer finds no Keeper good. That must not be reported as a problem of the Keepers.
-func TestMarginOfKeepers(t *testing.T) {
+func TestFormatKeeperMargin(t *testing.T) {
 	t.Parallel()
-	of := func(good int, health ...string) (a types.KeepersAnswer) {
-		a.Good, a.Threshold = good, 2
+	of := func(good int, health ...string) (a types.KeepersResponse) {
+		a.Verified, a.Threshold = good, 2
 		for _, h := range health {
 			a.Keepers = append(a.Keepers, types.KeeperInfo{KeeperStatus: types.KeeperStatus{Health: h}})
 		}
 		return a
 	}
-	for want, a := range map[string]types.KeepersAnswer{
+	for want, a := range map[string]types.KeepersResponse{
 		"1 above the threshold of 2":                      of(3, "good", "good", "good"),
 		"just the threshold of 2":                         of(2, "good", "good", "empty"),
 		"2 below the threshold of 2":                      of(0, "empty", "empty", "empty"),
 		"2 say that they hold theirs, the threshold is 2": of(0, "held", "held", "empty"),
 	} {
-		if got := margin(a); got != want {
+		if got := formatKeeperMargin(a); got != want {
 			t.Errorf("%q instead of %q", got, want)
 		}
 	}
@@ -57,7 +57,7 @@ func TestMarginOfKeepers(t *testing.T) {
 func TestRefusedShares(t *testing.T) {
 	t.Parallel()
 	for reason, counts := range map[string]bool{"share_wrong": true, "share_given_already": true, "": true, "not_sealed": false, "operator_sealed": false} {
-		got := refusedShare(&secret.Error{Code: secret.CodeInvalid, Reason: reason, Message: "no"}).Error()
+		got := explainShareRejection(&secret.Error{Code: secret.CodeInvalid, Reason: reason, Message: "no"}).Error()
 		if strings.Contains(got, "still count") != counts {
 			t.Errorf("%s: %s", reason, got)
 		}

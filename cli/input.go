@@ -11,7 +11,7 @@ import (
 func requireFlags(c *cli.Context, names ...string) error {
 	for _, name := range names {
 		if !c.IsSet(name) || c.String(name) == "" {
-			return usage("--%s is missing", name)
+			return usageErrorf("--%s is missing", name)
 		}
 	}
 	return nil
@@ -31,7 +31,7 @@ func readInput(c *cli.Context, name string) ([]byte, error) {
 	}
 	content, err := io.ReadAll(io.LimitReader(in, limit+1))
 	if len(content) > limit {
-		return nil, usage("%s is larger than %s", name, bytesText(limit))
+		return nil, usageErrorf("%s is larger than %s", name, formatBytes(limit))
 	}
 	return content, err
 }

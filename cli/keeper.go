@@ -16,16 +16,16 @@ func keeperCommand() *cli.Command {
 	return &cli.Command{Name: "keeper", Usage: "the Keepers, and whether they hold their shares", Subcommands: []*cli.Command{
 		{Name: "list", Usage: "show the Keepers: share, health, since when they run, and who asked them lately",
 			Description: "Roles superuser, admin and operator. No share is moved: unsealed peers have the Keepers prove that\nthey hold theirs, sealed ones can only repeat what they say (held).",
-			Action:      with(listKeepers)},
+			Action:      withClient(listKeepers)},
 		{Name: "verify", Usage: "have every Keeper prove its share now",
 			Description: "Exit status 0: all are good. 2: some are not, and what is wrong with each stands on standard error.\nBetween two restarts of a rolling upgrade of Keepers: spikectl keeper verify --wait 60s",
 			Flags:       []cli.Flag{waitFlag("all are good")},
-			Action:      over(connectToWait, verifyKeepers)},
+			Action:      withConnection(connectForWaitFlag, verifyKeepers)},
 	}}
 }
 
 func listKeepers(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -34,24 +34,24 @@ func listKeepers(c *cli.Context, dial dialer) error {
 	}
 	keepers, err := cl.Keepers(ctx)
 	if err != nil {
-		return needsRole(err, "superuser, admin or operator")
+		return withRoleHint(err, "superuser, admin or operator")
 	}
-	return show(c, keepers, func(w io.Writer) { printKeepers(w, keepers) })
+	return printResult(c, keepers, func(w io.Writer) { printKeepers(w, keepers) })
 }
 
-func printKeepers(w io.Writer, a types.KeepersAnswer) {
-	fmt.Fprintf(w, "Share set %s: %d of %d shares open the cluster; %s\n", short(a.ShareSet), a.Threshold, a.Shares, margin(a))
+func printKeepers(w io.Writer, a types.KeepersResponse) {
+	fmt.Fprintf(w, "Share set %s: %d of %d shares open the cluster; %s\n", shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperMargin(a))
 	if a.PendingSet != "" {
-		fmt.Fprintf(w, "Pending   %s: begun, not committed\n", short(a.PendingSet))
+		fmt.Fprintf(w, "Pending   %s: begun, not committed\n", shortID(a.PendingSet))
 	}
 	rows := [][]string{{"KEEPER", "SHARE", "SET", "STATE", "LAST CONTACT", "STARTED", "VERSION"}}
 	for _, k := range a.Keepers {
 		started := "-"
 		if k.Started != nil {
-			started = shortTime(*k.Started)
+			started = formatTime(*k.Started)
 		}
 		rows = append(rows, append(keeperRow(k.KeeperStatus), started, orDash(k.Version)))
-		for _, h := range k.Holds {
+		for _, h := range k.Shares {
 			if h.Set == a.ShareSet {
 				continue
 			}
@@ -59,27 +59,27 @@ func printKeepers(w io.Writer, a types.KeepersAnswer) {
 			if h.Current {
 				state = "another set"
 			}
-			rows = append(rows, []string{k.Name, strconv.Itoa(h.Index), short(h.Set), state, "", "", ""})
+			rows = append(rows, []string{k.Name, strconv.Itoa(h.Index), shortID(h.Set), state, "", "", ""})
 		}
 	}
 	fmt.Fprintln(w)
-	table(w, rows...)
+	printTable(w, rows...)
 	rows = [][]string{{"KEEPER", "ASKED BY", "FOR", "TIMES", "REFUSED", "LAST"}}
 	for _, k := range a.Keepers {
-		for _, q := range k.Askers {
-			rows = append(rows, []string{k.Name, strings.TrimPrefix(q.Peer, "spiffe://"), q.Op, strconv.FormatUint(q.Count, 10), strconv.FormatUint(q.Refused, 10), shortTime(q.Last)})
+		for _, q := range k.Callers {
+			rows = append(rows, []string{k.Name, strings.TrimPrefix(q.Peer, "spiffe://"), q.Op, strconv.FormatUint(q.Count, 10), strconv.FormatUint(q.Refused, 10), formatTime(q.Last)})
 		}
 	}
 	if len(rows) > 1 {
 		fmt.Fprintln(w)
-		table(w, rows...)
+		printTable(w, rows...)
 	}
-	for _, fault := range faults(a) {
+	for _, fault := range keeperProblems(a) {
 		fmt.Fprintf(w, "\n%s\n", fault)
 	}
 	for _, k := range a.Keepers {
-		if k.Silence != "" {
-			fmt.Fprintf(w, "\n%s says nothing of itself: %s\n", k.Name, k.Silence)
+		if k.UnreachableReason != "" {
+			fmt.Fprintf(w, "\n%s says nothing of itself: %s\n", k.Name, k.UnreachableReason)
 		}
 	}
 }
@@ -87,43 +87,43 @@ func printKeepers(w io.Writer, a types.KeepersAnswer) {
 // verifyKeepers asks until all Keepers are good, or until --wait has passed. It also retries
 // errors that may pass, for example while the only unsealed peer restarts.
 func verifyKeepers(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
 	if err != nil {
 		return err
 	}
-	var answer types.KeepersAnswer
-	err = waited(ctx, c, func(ctx context.Context) (bool, error) {
+	var answer types.KeepersResponse
+	err = retryUntilDone(ctx, c, func(ctx context.Context) (bool, error) {
 		answer, err = cl.VerifyKeepers(ctx)
-		return err == nil && len(faults(answer)) == 0, err
+		return err == nil && len(keeperProblems(answer)) == 0, err
 	})
 	if err != nil {
-		return needsRole(err, "superuser, admin or operator")
+		return withRoleHint(err, "superuser, admin or operator")
 	}
-	err = show(c, answer, func(w io.Writer) {
-		if len(faults(answer)) == 0 {
-			fmt.Fprintf(w, "all %d Keepers are good: %s\n", answer.Good, margin(answer))
+	err = printResult(c, answer, func(w io.Writer) {
+		if len(keeperProblems(answer)) == 0 {
+			fmt.Fprintf(w, "all %d Keepers are good: %s\n", answer.Verified, formatKeeperMargin(answer))
 			return
 		}
-		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n", answer.Good, answer.Shares, margin(answer))
+		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n", answer.Verified, answer.Shares, formatKeeperMargin(answer))
 	})
 	if err != nil {
 		return err
 	}
-	if wrong := faults(answer); len(wrong) > 0 {
+	if wrong := keeperProblems(answer); len(wrong) > 0 {
 		for _, fault := range wrong {
 			fmt.Fprintln(c.App.ErrWriter, fault)
 		}
-		return exitStatus(ExitRemote)
+		return exitStatusError(ExitRemote)
 	}
 	return nil
 }
 
-// faults returns the problem of each Keeper that has a share and is not good. It skips Keepers
+// keeperProblems returns the problem of each Keeper that has a share and is not good. It skips Keepers
 // without a share, which belong to a previous or a future share set.
-func faults(a types.KeepersAnswer) (list []string) {
+func keeperProblems(a types.KeepersResponse) (list []string) {
 	for _, k := range a.Keepers {
 		if k.Index > 0 && k.Health != "good" {
 			fault := k.Name + " is " + k.Health
@@ -136,15 +136,15 @@ func faults(a types.KeepersAnswer) (list []string) {
 	return list
 }
 
-// margin says how many Keepers can be lost.
-func margin(a types.KeepersAnswer) string {
+// formatKeeperMargin says how many Keepers can be lost.
+func formatKeeperMargin(a types.KeepersResponse) string {
 	held := 0
 	for _, k := range a.Keepers {
 		if k.Health == "held" {
 			held++
 		}
 	}
-	switch more := a.Good - a.Threshold; {
+	switch more := a.Verified - a.Threshold; {
 	case held > 0: // the asked peer is sealed, and cannot check shares
 		return fmt.Sprintf("%d say that they hold theirs, the threshold is %d", held, a.Threshold)
 	case more > 0:
@@ -156,8 +156,8 @@ func margin(a types.KeepersAnswer) string {
 	}
 }
 
-// goodOf says how many Keepers are good. A sealed peer can only repeat what the Keepers claim.
-func goodOf(keepers []types.KeeperStatus) string {
+// formatKeeperHealth says how many Keepers are good. A sealed peer can only repeat what the Keepers claim.
+func formatKeeperHealth(keepers []types.KeeperStatus) string {
 	by := map[string]int{}
 	for _, k := range keepers {
 		by[k.Health]++
@@ -175,10 +175,10 @@ func keeperRow(k types.KeeperStatus) []string {
 		share = strconv.Itoa(k.Index)
 	}
 	if k.LastContact != nil {
-		contact = shortTime(*k.LastContact)
+		contact = formatTime(*k.LastContact)
 	}
-	return []string{k.Name, share, orDash(short(k.ShareSet)), k.Health, contact}
+	return []string{k.Name, share, orDash(shortID(k.ShareSet)), k.Health, contact}
 }
 
-// short returns the first 8 characters of an id, which distinguish it from others.
-func short(id string) string { return id[:min(8, len(id))] }
+// shortID returns the first 8 characters of an id, which distinguish it from others.
+func shortID(id string) string { return id[:min(8, len(id))] }

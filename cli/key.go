@@ -13,21 +13,21 @@ func keyCommand() *cli.Command {
 	return &cli.Command{Name: "key", Usage: "the keys under which records are encrypted", Subcommands: []*cli.Command{
 		{Name: "status", Usage: "list the keys, what is under them, and how far re-encryption has come",
 			Description: "Keys are shown by id alone. A retired data key goes to the archive once no record is under it.",
-			Action:      with(keyStatus)},
+			Action:      withClient(keyStatus)},
 		{Name: "rotate", Usage: "use new keys from now on, and re-encrypt in the background (role superuser)",
 			Description: "All peers use the new keys at once. What was encrypted before stays readable; records are\nre-encrypted by the leader, and 'spikectl key status' shows how many are left.",
 			Flags:       []cli.Flag{&cli.StringSliceFlag{Name: "purpose", DefaultText: "all of these", Usage: "`PURPOSE` to rotate: archive, audit-path, cipher or data; may be repeated"}},
-			Action:      with(rotateKeys)},
+			Action:      withClient(rotateKeys)},
 		rekeyCommand(),
 		{Name: "prune", Usage: "drop archived keys that no archive needs any more (role superuser)",
 			Description: "Archives, backups and disks from before that time do not open afterwards. Do it when you keep none of them.",
 			Flags:       []cli.Flag{&cli.StringFlag{Name: "archives-before", Required: true, Usage: "`TIME` before which no archive is kept, as 2026-01-31T15:04:05Z"}, yesFlag()},
-			Action:      with(pruneKeys)},
+			Action:      withClient(pruneKeys)},
 	}}
 }
 
 func rotateKeys(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -35,22 +35,22 @@ func rotateKeys(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if err := cl.RotateKeys(ctx, c.StringSlice("purpose")...); err != nil {
-		return needsRole(err, "superuser")
+		return withRoleHint(err, "superuser")
 	}
-	return show(c, map[string]bool{"rotated": true}, func(io.Writer) {
+	return printResult(c, map[string]bool{"rotated": true}, func(io.Writer) {
 		fmt.Fprintln(c.App.ErrWriter, "new keys are in use; records are re-encrypted in the background: 'spikectl key status'")
 	})
 }
 
 func pruneKeys(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	before, err := time.Parse(time.RFC3339, c.String("archives-before"))
 	if err != nil {
-		return usage("--archives-before: %q is not a time like 2026-01-31T15:04:05Z", c.String("archives-before"))
+		return usageErrorf("--archives-before: %q is not a time like 2026-01-31T15:04:05Z", c.String("archives-before"))
 	}
-	if err := confirm(c, fmt.Sprintf("Drop the keys that archives from before %s need?", before.UTC().Format(time.RFC3339))); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Drop the keys that archives from before %s need?", before.UTC().Format(time.RFC3339))); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -59,15 +59,15 @@ func pruneKeys(c *cli.Context, dial dialer) error {
 	}
 	answer, err := cl.PruneKeys(ctx, before)
 	if err != nil {
-		return needsRole(err, "superuser")
+		return withRoleHint(err, "superuser")
 	}
-	return show(c, answer, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "%s dropped\n", count(answer.Pruned, "archived key"))
+	return printResult(c, answer, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s dropped\n", pluralize(answer.Pruned, "archived key"))
 	})
 }
 
 func keyStatus(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -78,7 +78,7 @@ func keyStatus(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, keys, func(w io.Writer) {
+	return printResult(c, keys, func(w io.Writer) {
 		rows := [][]string{{"PURPOSE", "KEY", "STATUS", "CREATED", "RECORDS"}}
 		for _, e := range keys.Epochs {
 			records := "-"
@@ -87,7 +87,7 @@ func keyStatus(c *cli.Context, dial dialer) error {
 			}
 			rows = append(rows, []string{e.Purpose, e.ID[:min(8, len(e.ID))], e.Status, e.Created.UTC().Format(time.DateTime), records})
 		}
-		table(w, rows...)
+		printTable(w, rows...)
 		if keys.ShareSet != nil {
 			fmt.Fprintf(w, "\nshare set: %s\n", describeShareSet(keys.ShareSet))
 		}
@@ -98,7 +98,7 @@ func keyStatus(c *cli.Context, dial dialer) error {
 			fmt.Fprintf(w, "pending: %s\n  a rekey is under way, or was interrupted: nothing is rotated until it is run again, or cancelled: 'spikectl key rekey --cancel'\n", describeShareSet(keys.Pending))
 		}
 		if keys.Stale > 0 {
-			fmt.Fprintf(w, "\nre-encrypting: %d of %s left\n", keys.Stale, count(keys.Records, "record"))
+			fmt.Fprintf(w, "\nre-encrypting: %d of %s left\n", keys.Stale, pluralize(keys.Records, "record"))
 		}
 	})
 }

@@ -15,12 +15,12 @@ import (
 // memberCommands returns the commands of 'spikectl cluster' for members.
 func memberCommands() []*cli.Command {
 	return []*cli.Command{
-		{Name: "members", Usage: "list the members", Action: with(listMembers)},
+		{Name: "members", Usage: "list the members", Action: withClient(listMembers)},
 		{Name: "join", Usage: "let a peer join as a learner, which has no vote", ArgsUsage: "ID ADDRESS",
 			Description: "ADDRESS is the host:port of its peer link. Start the peer with --join and some of the present\npeers, before this or after; it comes up by itself. Then 'spikectl cluster promote ID' gives it a vote.\nA voter that lost its data must be removed first.",
 			Action: memberAction(2, 2, "joins as a learner once it runs with --join; then 'spikectl cluster promote ID' gives it a vote", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.AddMember(ctx, c.Args().Get(0), c.Args().Get(1))
-			}, "", func(c *cli.Context) error { return checkLink(c.Args().Get(1)) })},
+			}, "", func(c *cli.Context) error { return checkPeerAddress(c.Args().Get(1)) })},
 		{Name: "promote", Usage: "give a learner that has caught up a vote", ArgsUsage: "ID",
 			Action: memberAction(1, 1, "has a vote", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.PromoteMember(ctx, c.Args().First())
@@ -62,11 +62,11 @@ func drainMember(c *cli.Context) error {
 	}, "")(c)
 }
 
-// checkLink returns an error if address cannot be that of a peer port.
-func checkLink(address string) error {
+// checkPeerAddress returns an error if address cannot be that of a peer port.
+func checkPeerAddress(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	if n, bad := strconv.ParseUint(port, 10, 16); err != nil || host == "" || bad != nil || n == 0 {
-		return usage("%q is not the address of a peer link, host:port", address)
+		return usageErrorf("%q is not the address of a peer link, host:port", address)
 	}
 	return nil
 }
@@ -74,8 +74,8 @@ func checkLink(address string) error {
 // memberAction returns the action of a command that changes the members. It first runs the
 // checks, and then asks the question, if there is one.
 func memberAction(least, most int, done string, change func(context.Context, *client.Client, *cli.Context) error, question string, checks ...func(*cli.Context) error) cli.ActionFunc {
-	return over(connectToWait, func(c *cli.Context, dial dialer) error {
-		if err := arguments(c, least, most); err != nil {
+	return withConnection(connectForWaitFlag, func(c *cli.Context, dial dialer) error {
+		if err := checkArgCount(c, least, most); err != nil {
 			return err
 		}
 		for _, check := range checks {
@@ -85,8 +85,8 @@ func memberAction(least, most int, done string, change func(context.Context, *cl
 		}
 		id := c.Args().First()
 		if question != "" {
-			warnOfForce(c)
-			if err := ask(c, fmt.Sprintf(question, id)); err != nil {
+			printForceWarning(c)
+			if err := confirmAction(c, fmt.Sprintf(question, id)); err != nil {
 				return err
 			}
 		}
@@ -94,19 +94,19 @@ func memberAction(least, most int, done string, change func(context.Context, *cl
 		if err != nil {
 			return err
 		}
-		err = waited(ctx, c, func(ctx context.Context) (bool, error) {
+		err = retryUntilDone(ctx, c, func(ctx context.Context) (bool, error) {
 			err := change(ctx, cl, c)
 			return err == nil, err
 		})
 		if err != nil {
-			return needsRole(err, "superuser")
+			return withRoleHint(err, "superuser")
 		}
 		if id == "" { // a transfer to any voter
 			if status, err := cl.Status(ctx); err == nil {
 				id = status.Leader
 			}
 		}
-		return show(c, map[string]any{"member": id, "done": true}, func(io.Writer) {
+		return printResult(c, map[string]any{"member": id, "done": true}, func(io.Writer) {
 			if id == "" {
 				id = "another voter"
 			}
@@ -116,7 +116,7 @@ func memberAction(least, most int, done string, change func(context.Context, *cl
 }
 
 func listMembers(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -141,11 +141,11 @@ func listMembers(c *cli.Context, dial dialer) error {
 	for i, p := range status.Peers {
 		members[i] = member{p.ID, p.Address, p.Voter, p.ID == status.Leader, p.State, p.AppliedIndex, p.Reason, p.Draining}
 	}
-	return show(c, members, func(w io.Writer) {
+	return printResult(c, members, func(w io.Writer) {
 		rows := [][]string{{"PEER", "VOTE", "STATE", "APPLIED", "ADDRESS"}}
 		for _, m := range members {
-			rows = append(rows, []string{m.ID, yesNo(m.Voter), stateText(m.State, m.Draining), strconv.FormatUint(m.Applied, 10), m.Address})
+			rows = append(rows, []string{m.ID, formatYesNo(m.Voter), formatPeerState(m.State, m.Draining), strconv.FormatUint(m.Applied, 10), m.Address})
 		}
-		table(w, rows...)
+		printTable(w, rows...)
 	})
 }

@@ -7,8 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// memoryDirectory makes a directory for this user in a file system that lies in memory.
-func memoryDirectory() (string, error) {
+// makeTmpfsDir makes a directory for this user in a file system that lies in memory.
+func makeTmpfsDir() (string, error) {
 	for _, dir := range []string{os.Getenv("XDG_RUNTIME_DIR"), "/dev/shm"} {
 		var fs unix.Statfs_t
 		if dir == "" || unix.Statfs(dir, &fs) != nil || fs.Type != unix.TMPFS_MAGIC && fs.Type != unix.RAMFS_MAGIC {

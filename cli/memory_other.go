@@ -4,7 +4,7 @@ package cli
 
 import "errors"
 
-// memoryDirectory would make a directory in a file system that lies in memory.
-func memoryDirectory() (string, error) {
+// makeTmpfsDir would make a directory in a file system that lies in memory.
+func makeTmpfsDir() (string, error) {
 	return "", errors.New("--files needs a file system in memory, which this system does not have: leave it out")
 }

@@ -15,7 +15,7 @@ import (
 func objectCommand() *cli.Command {
 	return &cli.Command{Name: "object", Usage: "use and manage the S3 gateway", Subcommands: []*cli.Command{
 		{Name: "credentials", Usage: "print temporary S3 credentials for your identity, for AWS's credential_process",
-			Flags: []cli.Flag{gatewayFlag()}, Action: objectCredentials},
+			Flags: []cli.Flag{gatewayFlag()}, Action: printObjectCredentials},
 		objectStoreCommand(),
 		objectPolicyCommand(),
 	}}
@@ -26,11 +26,11 @@ func gatewayFlag() cli.Flag {
 		Usage: "`ADDRESS` of a gateway's control port, https://host:port; several are tried in turn"}
 }
 
-func objectCredentials(c *cli.Context) error {
-	if err := arguments(c, 0, 0); err != nil {
+func printObjectCredentials(c *cli.Context) error {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
-	return useGateway(c, func(ctx context.Context, gateway *objects.Client) error {
+	return withGatewayClient(c, func(ctx context.Context, gateway *objects.Client) error {
 		credentials, err := gateway.Credentials(ctx)
 		if err != nil {
 			return err
@@ -39,49 +39,49 @@ func objectCredentials(c *cli.Context) error {
 	})
 }
 
-// useGateway calls do with a client of the gateways, and a context that --timeout bounds.
-func useGateway(c *cli.Context, do func(context.Context, *objects.Client) error) error {
+// withGatewayClient calls do with a client of the gateways, and a context that --timeout bounds.
+func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client) error) error {
 	domains, err := trustDomains(c)
 	if err := errors.Join(err, checkFormat(c)); err != nil {
 		return err
 	}
 	if c.Duration("timeout") <= 0 {
-		return usage("--timeout %s is not a time to wait", c.Duration("timeout"))
+		return usageErrorf("--timeout %s is not a time to wait", c.Duration("timeout"))
 	}
-	addresses := listed(c.StringSlice("gateway"))
+	addresses := splitCommaList(c.StringSlice("gateway"))
 	if len(addresses) == 0 {
-		return usage("no gateway is named: set SPIKE_GATEWAY_URLS or --gateway; " +
+		return usageErrorf("no gateway is named: set SPIKE_GATEWAY_URLS or --gateway; " +
 			`after 'spikectl dev up --objects': eval "$(spikectl dev env)"`)
 	}
 	for _, address := range addresses {
 		if _, err := client.ParseAddress(address); err != nil {
-			return usage("--gateway %q is not written https://host:port", address)
+			return usageErrorf("--gateway %q is not written https://host:port", address)
 		}
 	}
-	source, err := ownIdentity(c)
+	source, err := openIdentity(c)
 	if err != nil {
 		return err
 	}
 	defer source.Close()
-	gateway := objects.NewClient(addresses, identity.TLS13(source.Client(identity.Gateway(domains...))))
+	gateway := objects.NewClient(addresses, identity.RequireTLS13(source.Client(identity.AuthorizeGateway(domains...))))
 	defer gateway.Close()
 	ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
 	defer cancel()
-	return hintGateway(do(ctx, gateway))
+	return withGatewayHint(do(ctx, gateway))
 }
 
-// hintGateway replaces the usual hints, which are about Nexus. A gateway's own refusal needs none,
+// withGatewayHint replaces the usual hints, which are about Nexus. A gateway's own refusal needs none,
 // because its message ends with the next step.
-func hintGateway(err error) error {
+func withGatewayHint(err error) error {
 	var e *secret.Error
 	switch {
 	case !errors.As(err, &e):
 		return err
 	case e.Cause == nil:
-		return hinted{err, ""}
-	case errors.Is(err, identity.ErrNotGateway) || stranger(err):
-		return hinted{err, "--gateway takes the control port of a gateway, not its S3 port; " +
+		return hintedError{err, ""}
+	case errors.Is(err, identity.ErrNotGateway) || isUntrustedPeerError(err):
+		return hintedError{err, "--gateway takes the control port of a gateway, not its S3 port; " +
 			"also check --trust-root and your identity (SPIFFE_ENDPOINT_SOCKET)"}
 	}
-	return hinted{err, "check that the gateway runs, and its address (--gateway, SPIKE_GATEWAY_URLS)"}
+	return hintedError{err, "check that the gateway runs, and its address (--gateway, SPIKE_GATEWAY_URLS)"}
 }

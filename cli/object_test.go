@@ -25,7 +25,7 @@ import (
 // The programs of this file stand in for versitygw and spike-gateway, which are in other modules.
 // Scripts find them in PATH.
 
-func option(name string) string { return os.Args[slices.Index(os.Args, "--"+name)+1] }
+func flagValue(name string) string { return os.Args[slices.Index(os.Args, "--"+name)+1] }
 
 func orExit[T any](value T, err error) T {
 	if err != nil {
@@ -34,16 +34,16 @@ func orExit[T any](value T, err error) T {
 	return value
 }
 
-func fakeStore() {
-	log.Fatal(http.ListenAndServeTLS(option("port"), option("cert"), option("key"), nil))
+func runFakeBackend() {
+	log.Fatal(http.ListenAndServeTLS(flagValue("port"), flagValue("cert"), flagValue("key"), nil))
 }
 
-// fakeGateway reads the stores from Nexus, connects to each, and then serves its two ports.
-func fakeGateway() {
+// runFakeGateway reads the stores from Nexus, connects to each, and then serves its two ports.
+func runFakeGateway() {
 	ctx := context.Background()
-	nexus, _, err := localcluster.NewClient(ctx, option("socket"), strings.Split(option("address"), ","))
+	nexus, _, err := localcluster.NewClient(ctx, flagValue("socket"), strings.Split(flagValue("address"), ","))
 	orExit(nexus, err)
-	control := &fakeControl{}
+	control := &fakeAdminAPI{}
 	for _, name := range []string{"ch-1", "de-1", "de-2", "fr-1", "us-1"} {
 		fields, _, err := nexus.Get(ctx, "objects/stores/"+name, 0)
 		if secret.CodeOf(err) == secret.CodeNotFound {
@@ -56,22 +56,22 @@ func fakeGateway() {
 			fields["bucket"] = time.Now().Format(time.RFC3339Nano)
 			orExit(nexus.Put(ctx, "objects/stores/"+name, fields, nil))
 		}
-		control.stores = append(control.stores, objects.Store{Name: name, State: "probing", Health: "good",
+		control.stores = append(control.stores, objects.Backend{Name: name, State: "probing", Health: "good",
 			Provider: fields["provider"], Region: fields["region"], Country: fields["country"], Blobs: 2})
 	}
-	go http.ListenAndServeTLS(option("listen"), option("tls-cert"), option("tls-key"), nil)
-	source := orExit(identity.Open(ctx, identity.Options{Socket: option("socket")}))
+	go http.ListenAndServeTLS(flagValue("listen"), flagValue("tls-cert"), flagValue("tls-key"), nil)
+	source := orExit(identity.Open(ctx, identity.Options{Socket: flagValue("socket")}))
 	config := source.Server(func(spiffeid.ID) error { return nil })
-	log.Fatal(http.Serve(orExit(tls.Listen("tcp", option("control-listen"), config)), control))
+	log.Fatal(http.Serve(orExit(tls.Listen("tcp", flagValue("control-listen"), config)), control))
 }
 
-// fakeControl logs each request. After each answer, probes end and drains move one copy.
-type fakeControl struct {
+// fakeAdminAPI logs each request. After each answer, probes end and drains move one copy.
+type fakeAdminAPI struct {
 	mu     sync.Mutex // guards stores
-	stores []objects.Store
+	stores []objects.Backend
 }
 
-func (f *fakeControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (f *fakeAdminAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	body, out := string(orExit(io.ReadAll(r.Body))), json.NewEncoder(w)
@@ -88,7 +88,7 @@ func (f *fakeControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Path == objects.RouteDrain && body == `{"name":"ch-1"}`:
 		f.stores[0].State = "draining"
 	}
-	out.Encode(objects.Status{Stores: f.stores, Due: 7, Alarms: []string{"add a store"}})
+	out.Encode(objects.Status{Backends: f.stores, PendingRepairs: 7, Alarms: []string{"add a store"}})
 	for i := range f.stores {
 		switch s := &f.stores[i]; s.State {
 		case "probing":

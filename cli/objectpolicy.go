@@ -45,7 +45,7 @@ func (v conditionValues) String() string { return "" }
 func (v conditionValues) Set(pair string) error {
 	key, value, ok := strings.Cut(pair, "=")
 	if !ok {
-		return usage("write KEY=VALUE")
+		return usageErrorf("write KEY=VALUE")
 	}
 	key = strings.ToLower(key)
 	v[key] = append(v[key], value)
@@ -53,18 +53,18 @@ func (v conditionValues) Set(pair string) error {
 }
 
 func makeObjectPolicy(c *cli.Context) error {
-	if err := errors.Join(arguments(c, 1, 1), requireFlags(c, "bucket", "to")); err != nil {
+	if err := errors.Join(checkArgCount(c, 1, 1), requireFlags(c, "bucket", "to")); err != nil {
 		return err
 	}
-	text, err := s3policy.Make(c.Args().First(), c.String("bucket"), c.String("prefix"), c.StringSlice("to")...)
+	text, err := s3policy.FromTemplate(c.Args().First(), c.String("bucket"), c.String("prefix"), c.StringSlice("to")...)
 	if err == nil {
 		_, err = c.App.Writer.Write(text)
 	}
-	return local(err)
+	return markLocal(err)
 }
 
 func readObjectPolicy(c *cli.Context) ([]byte, error) {
-	if err := errors.Join(checkFormat(c), arguments(c, 1, 1)); err != nil {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return nil, err
 	}
 	return readInput(c, c.Args().First())
@@ -77,9 +77,9 @@ func checkObjectPolicy(c *cli.Context) error {
 	}
 	notes, err := s3policy.Check(text, c.String("bucket"))
 	if err != nil {
-		return local(err)
+		return markLocal(err)
 	}
-	return show(c, map[string]any{"valid": true, "notes": append([]string{}, notes...)}, func(w io.Writer) {
+	return printResult(c, map[string]any{"valid": true, "notes": append([]string{}, notes...)}, func(w io.Writer) {
 		fmt.Fprintln(w, "the policy is valid")
 		for _, note := range notes {
 			fmt.Fprintln(w, "Note:", note)
@@ -87,17 +87,17 @@ func checkObjectPolicy(c *cli.Context) error {
 	})
 }
 
-// explanation is the document of "object policy explain".
-type explanation struct {
+// policyExplanation is the document of "object policy explain".
+type policyExplanation struct {
 	Effect    string   `json:"effect"`
 	Statement string   `json:"statement,omitempty"`
 	Absent    []string `json:"absent,omitempty"` // condition keys that were needed and had no value
 }
 
 func explainObjectPolicy(c *cli.Context) error {
-	r, values, err := requestFromFlags(c)
+	r, values, err := s3RequestFromFlags(c)
 	if err != nil {
-		return local(err)
+		return markLocal(err)
 	}
 	text, err := readObjectPolicy(c)
 	if err != nil {
@@ -105,18 +105,18 @@ func explainObjectPolicy(c *cli.Context) error {
 	}
 	p, err := s3policy.Parse(text)
 	if err != nil {
-		return local(err)
+		return markLocal(err)
 	}
 	var absent []string
-	r.Value = func(key string) []string {
+	r.ConditionValues = func(key string) []string {
 		if values[key] == nil && !slices.Contains(absent, key) {
 			absent = append(absent, key)
 		}
 		return values[key]
 	}
 	d := p.Decide(r)
-	return show(c, explanation{d.Effect.String(), d.Statement, absent}, func(w io.Writer) {
-		if d.Effect == s3policy.None {
+	return printResult(c, policyExplanation{d.Effect.String(), d.Statement, absent}, func(w io.Writer) {
+		if d.Effect == s3policy.NoEffect {
 			fmt.Fprintln(w, "None: no statement applies, so the caller's own rights decide")
 		} else {
 			fmt.Fprintf(w, "%s: statement %s\n", d.Effect, d.Statement)
@@ -127,12 +127,12 @@ func explainObjectPolicy(c *cli.Context) error {
 	})
 }
 
-// requestFromFlags returns the request to explain. By default it is made now, over TLS.
-func requestFromFlags(c *cli.Context) (r s3policy.Request, values conditionValues, err error) {
+// s3RequestFromFlags returns the request to explain. By default it is made now, over TLS.
+func s3RequestFromFlags(c *cli.Context) (r s3policy.Request, values conditionValues, err error) {
 	if err := requireFlags(c, "as", "action", "resource"); err != nil {
 		return r, nil, err
 	}
-	if r, err = s3policy.As(c.String("as")); err != nil {
+	if r, err = s3policy.RequestFromPrincipal(c.String("as")); err != nil {
 		return r, nil, err
 	}
 	r.Tenant, r.Action = cmp.Or(r.Tenant, c.String("tenant")), c.String("action")

@@ -18,7 +18,7 @@ import (
 
 func objectStoreCommand() *cli.Command {
 	return &cli.Command{Name: "store", Usage: "manage the stores that hold the copies", Subcommands: []*cli.Command{
-		{Name: "add", Usage: "probe a store and use it, or replace its credentials", ArgsUsage: "NAME", Action: addStore,
+		{Name: "add", Usage: "probe a store and use it, or replace its credentials", ArgsUsage: "NAME", Action: addBackend,
 			Flags: []cli.Flag{gatewayFlag(),
 				&cli.StringFlag{Name: "endpoint", Usage: "`URL` of the store, https://host[:port]"},
 				&cli.StringFlag{Name: "bucket", Usage: "existing `BUCKET`; without it, the gateway creates one"},
@@ -29,31 +29,31 @@ func objectStoreCommand() *cli.Command {
 				&cli.StringFlag{Name: "provider", Usage: "`NAME` of the company that runs the store"},
 				&cli.StringFlag{Name: "region", Usage: "`NAME` of the region in which the store lies"},
 				&cli.StringFlag{Name: "country", Usage: "`CODE` of its country, such as DE"}}},
-		{Name: "drain", Usage: "move all copies away from a store", ArgsUsage: "NAME", Action: drainStore,
+		{Name: "drain", Usage: "move all copies away from a store", ArgsUsage: "NAME", Action: drainBackend,
 			Flags: []cli.Flag{gatewayFlag(),
 				&cli.BoolFlag{Name: "cancel", Usage: "end the drain, so that the store takes copies again"},
 				&cli.BoolFlag{Name: "wait", Usage: "show the progress until the store is drained"}}},
-		{Name: "remove", Usage: "remove a drained store", ArgsUsage: "NAME", Action: removeStore,
+		{Name: "remove", Usage: "remove a drained store", ArgsUsage: "NAME", Action: removeBackend,
 			Flags: []cli.Flag{gatewayFlag(),
 				&cli.BoolFlag{Name: "force", Usage: "give up the copies that the store still has"},
 				&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}}},
-		{Name: "status", Usage: "show the stores, the repairs and the alarms", Action: storeStatus,
+		{Name: "status", Usage: "show the stores, the repairs and the alarms", Action: showBackendStatus,
 			Flags: []cli.Flag{gatewayFlag()}},
 	}}
 }
 
-func storeStatus(c *cli.Context) error {
-	if err := arguments(c, 0, 0); err != nil {
+func showBackendStatus(c *cli.Context) error {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
-	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+	return showBackends(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
 		return gateway.Status(ctx)
 	})
 }
 
-func addStore(c *cli.Context) error {
+func addBackend(c *cli.Context) error {
 	missing := requireFlags(c, "endpoint", "access", "secret-file", "provider", "region", "country")
-	if err := errors.Join(arguments(c, 1, 1), missing); err != nil {
+	if err := errors.Join(checkArgCount(c, 1, 1), missing); err != nil {
 		return err
 	}
 	key, err := readInput(c, c.String("secret-file"))
@@ -61,10 +61,10 @@ func addStore(c *cli.Context) error {
 		return err
 	}
 	r := objects.AddRequest{Name: c.Args().First(), Endpoint: c.String("endpoint"), Bucket: c.String("bucket"),
-		Access: c.String("access"), Secret: strings.TrimSpace(string(key)), SigningRegion: c.String("signing-region"),
+		AccessKey: c.String("access"), SecretKey: strings.TrimSpace(string(key)), SigningRegion: c.String("signing-region"),
 		Provider: c.String("provider"), Region: c.String("region"), Country: c.String("country")}
-	if r.Secret == "" || !secret.Printable(r.Secret) {
-		return usage("--secret-file must hold the secret key, on one line")
+	if r.SecretKey == "" || !secret.IsPrintable(r.SecretKey) {
+		return usageErrorf("--secret-file must hold the secret key, on one line")
 	}
 	if name := c.String("authorities"); name != "" {
 		pem, err := readInput(c, name)
@@ -72,24 +72,24 @@ func addStore(c *cli.Context) error {
 			return err
 		}
 		if !x509.NewCertPool().AppendCertsFromPEM(pem) {
-			return usage("--authorities %s holds no certificate in PEM", name)
+			return usageErrorf("--authorities %s holds no certificate in PEM", name)
 		}
-		r.Authorities = string(pem)
+		r.CACertificates = string(pem)
 	}
-	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+	return showBackends(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
 		return gateway.Add(ctx, r)
 	})
 }
 
-func drainStore(c *cli.Context) error {
-	if err := arguments(c, 1, 1); err != nil {
+func drainBackend(c *cli.Context) error {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	if c.Bool("cancel") && c.Bool("wait") {
-		return usage("--wait does not go with --cancel")
+		return usageErrorf("--wait does not go with --cancel")
 	}
 	r := objects.DrainRequest{Name: c.Args().First(), Cancel: c.Bool("cancel")}
-	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+	return showBackends(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
 		status, err := gateway.Drain(ctx, r)
 		if err != nil || !c.Bool("wait") {
 			return status, err
@@ -103,16 +103,16 @@ func drainStore(c *cli.Context) error {
 func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status objects.Status) (objects.Status, error) {
 	var previous, failures []string
 	for {
-		at := slices.IndexFunc(status.Stores, func(s objects.Store) bool { return s.Name == name })
-		if at < 0 || status.Stores[at].State == "active" {
+		at := slices.IndexFunc(status.Backends, func(s objects.Backend) bool { return s.Name == name })
+		if at < 0 || status.Backends[at].State == "active" {
 			return status, secret.Errorf(secret.CodeConflict,
 				"the drain of %s was cancelled, or the store was removed; see 'spikectl object store status'", name)
 		}
-		s := status.Stores[at]
+		s := status.Backends[at]
 		if s.State == "drained" {
 			return status, nil
 		}
-		progress := fmt.Sprintf("%s: copies left: %d (%s)", name, s.Blobs, bytesText(uint64(s.Bytes)))
+		progress := fmt.Sprintf("%s: copies left: %d (%s)", name, s.Blobs, formatBytes(uint64(s.Bytes)))
 		lines := slices.Concat([]string{progress}, status.Alarms, failures)
 		for _, line := range lines {
 			if !slices.Contains(previous, line) {
@@ -122,8 +122,8 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 		previous = lines
 		select {
 		case <-c.Context.Done():
-			return status, usage("interrupted; the drain of %s goes on", name)
-		case <-time.After(waitPause):
+			return status, usageErrorf("interrupted; the drain of %s goes on", name)
+		case <-time.After(waitRetryInterval):
 		}
 		ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
 		next, err := gateway.Status(ctx)
@@ -131,7 +131,7 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 		switch {
 		case err == nil:
 			status, failures = next, nil
-		case passes(err):
+		case isTransient(err):
 			failures = []string{err.Error() + "; retrying"}
 		default:
 			return status, err
@@ -139,8 +139,8 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 	}
 }
 
-func removeStore(c *cli.Context) error {
-	if err := arguments(c, 1, 1); err != nil {
+func removeBackend(c *cli.Context) error {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	r := objects.RemoveRequest{Name: c.Args().First(), Force: c.Bool("force")}
@@ -148,34 +148,34 @@ func removeStore(c *cli.Context) error {
 	if r.Force {
 		question += " Its copies are given up, and an object without another good copy is lost."
 	}
-	if err := confirm(c, question); err != nil {
+	if err := confirmIrreversible(c, question); err != nil {
 		return err
 	}
-	return showStores(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
+	return showBackends(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
 		return gateway.Remove(ctx, r)
 	})
 }
 
-// showStores prints the status that a call to the gateway returns.
-func showStores(c *cli.Context, call func(context.Context, *objects.Client) (objects.Status, error)) error {
-	return useGateway(c, func(ctx context.Context, gateway *objects.Client) error {
+// showBackends prints the status that a call to the gateway returns.
+func showBackends(c *cli.Context, call func(context.Context, *objects.Client) (objects.Status, error)) error {
+	return withGatewayClient(c, func(ctx context.Context, gateway *objects.Client) error {
 		status, err := call(ctx, gateway)
 		if err != nil {
 			return err
 		}
-		return show(c, status, func(w io.Writer) { printStores(w, status) })
+		return printResult(c, status, func(w io.Writer) { printBackends(w, status) })
 	})
 }
 
-func printStores(w io.Writer, status objects.Status) {
+func printBackends(w io.Writer, status objects.Status) {
 	rows := [][]string{{"STORE", "STATE", "HEALTH", "PROVIDER", "REGION", "COUNTRY", "COPIES", "SIZE"}}
-	for _, s := range status.Stores {
+	for _, s := range status.Backends {
 		rows = append(rows, []string{s.Name, s.State, s.Health, s.Provider, s.Region, s.Country,
-			fmt.Sprint(s.Blobs), bytesText(uint64(s.Bytes))})
+			fmt.Sprint(s.Blobs), formatBytes(uint64(s.Bytes))})
 	}
-	table(w, rows...)
+	printTable(w, rows...)
 	fmt.Fprintln(w, "\nProviders, regions and countries are as declared; the gateway cannot verify them.")
-	fmt.Fprintln(w, "Blobs due for a repair or a move:", status.Due)
+	fmt.Fprintln(w, "Blobs due for a repair or a move:", status.PendingRepairs)
 	for _, alarm := range status.Alarms {
 		fmt.Fprintln(w, "ALARM:", alarm)
 	}

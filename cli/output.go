@@ -18,11 +18,11 @@ func checkFormat(c *cli.Context) error {
 	case "table", "json", "yaml":
 		return nil
 	}
-	return usage("--format %q is not one of table, json, yaml", c.String("format"))
+	return usageErrorf("--format %q is not one of table, json, yaml", c.String("format"))
 }
 
-// show prints value in the selected format. table prints it for people.
-func show(c *cli.Context, value any, table func(io.Writer)) error {
+// printResult prints value in the selected format. table prints it for people.
+func printResult(c *cli.Context, value any, table func(io.Writer)) error {
 	switch c.String("format") {
 	case "json":
 		return printJSON(c.App.Writer, value)
@@ -51,7 +51,7 @@ func printYAML(w io.Writer, value any) error {
 	if err := yaml.Unmarshal(raw, &document); err != nil { // every JSON document is also YAML
 		return err
 	}
-	plain(&document)
+	resetYAMLStyle(&document)
 	encoder := yaml.NewEncoder(w)
 	encoder.SetIndent(2)
 	if err := encoder.Encode(&document); err != nil {
@@ -60,19 +60,19 @@ func printYAML(w io.Writer, value any) error {
 	return encoder.Close()
 }
 
-// plain replaces the JSON style, with braces and quotes, by the YAML style. Strings keep their
+// resetYAMLStyle replaces the JSON style, with braces and quotes, by the YAML style. Strings keep their
 // tag, and so the quotes that they need.
-func plain(n *yaml.Node) {
+func resetYAMLStyle(n *yaml.Node) {
 	if n.Value != "<<" { // the library would not quote it, and then it merges two mappings
 		n.Style = 0
 	}
 	for _, child := range n.Content {
-		plain(child)
+		resetYAMLStyle(child)
 	}
 }
 
-// table writes rows in columns.
-func table(w io.Writer, rows ...[]string) {
+// printTable writes rows in columns.
+func printTable(w io.Writer, rows ...[]string) {
 	var b bytes.Buffer
 	t := tabwriter.NewWriter(&b, 0, 4, 2, ' ', 0)
 	for _, row := range rows {
@@ -84,14 +84,14 @@ func table(w io.Writer, rows ...[]string) {
 	}
 }
 
-func shortTime(t time.Time) string {
+func formatTime(t time.Time) string {
 	if t.IsZero() {
 		return "-"
 	}
 	return t.UTC().Format("2006-01-02 15:04:05Z")
 }
 
-func bytesText(n uint64) string {
+func formatBytes(n uint64) string {
 	switch {
 	case n >= 1<<30:
 		return fmt.Sprintf("%.1f GiB", float64(n)/(1<<30))

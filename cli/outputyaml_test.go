@@ -8,7 +8,7 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-func TestTextsStayTextsInYAML(t *testing.T) {
+func TestYAMLOutputKeepsStringsAsStrings(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"<<", "null", "0123", "true", "*x", ""} {
 		var out bytes.Buffer

@@ -17,7 +17,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func TestArrangeLetsFlagsStandAnywhere(t *testing.T) {
+func TestReorderFlagsAcceptsAnyPosition(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct{ given, want string }{
 		{"", ""},
@@ -42,7 +42,7 @@ func TestArrangeLetsFlagsStandAnywhere(t *testing.T) {
 		{"nonsense --format json", "--format json -- nonsense"},
 	} {
 		app := newApp(nil, io.Discard, io.Discard)
-		arranged, err := arrange(app, strings.Fields(test.given))
+		arranged, err := reorderFlags(app, strings.Fields(test.given))
 		if got := strings.Join(arranged, " "); err != nil || got != test.want {
 			t.Errorf("%q became %q, %v, want %q", test.given, got, err, test.want)
 		}
@@ -61,19 +61,19 @@ func TestRepeatedFlags(t *testing.T) {
 		"snapshot verify --share a --share b":          false,
 		"run --secret a -- tool --format a --format b": false,
 	} {
-		if _, err := arrange(newApp(nil, io.Discard, io.Discard), strings.Fields(given)); (err != nil) != refused {
+		if _, err := reorderFlags(newApp(nil, io.Discard, io.Discard), strings.Fields(given)); (err != nil) != refused {
 			t.Errorf("%s: %v", given, err)
 		}
 	}
 }
 
 // For all arguments, no word is lost and none is added, except one "--".
-func TestArrangeKeepsEveryWord(t *testing.T) {
+func TestReorderFlagsKeepsEveryArgument(t *testing.T) {
 	t.Parallel()
 	words := rapid.SampledFrom([]string{"secret", "get", "put", "status", "dev", "up", "-f", "json", "--version", "1", "--yes", "a/b", "-", "--x=y", "-q"})
 	rapid.Check(t, func(t *rapid.T) {
 		given := rapid.SliceOfN(words, 0, 8).Draw(t, "args")
-		got, err := arrange(newApp(nil, io.Discard, io.Discard), given)
+		got, err := reorderFlags(newApp(nil, io.Discard, io.Discard), given)
 		if err != nil {
 			return // a flag with several values
 		}
@@ -159,7 +159,7 @@ func TestReadValues(t *testing.T) {
 			t.Errorf("%s is %q, want %q", key, got[key].Text(), want.Text())
 		}
 	}
-	large := strings.NewReader(strings.Repeat("x", maxValueFile+1))
+	large := strings.NewReader(strings.Repeat("x", maxValueFileSize+1))
 	for _, bad := range [][]string{{"hunter2"}, {"=hunter2"}, {"a=hunter2", "a=hunter2"}, {"a=-", "b=-"}, {"a=@/nowhere/x"}, {"a=@" + t.TempDir()}, {"a:=hunter2"}, {"a=1", "a:=1"}} {
 		if _, err := readValues(bad, strings.NewReader("hunter2")); err == nil || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%q: %v", bad, err)
@@ -199,7 +199,7 @@ func TestShellWords(t *testing.T) {
 		t.Error(got)
 	}
 	for given, want := range map[string]string{"bin/spikectl": "bin/spikectl", "": "''", "a b": "'a b'", "$x": "'$x'", "~/x": "'~/x'"} {
-		if got := shellWord(given); got != want {
+		if got := shellQuoteIfNeeded(given); got != want {
 			t.Errorf("%q became %s, want %s", given, got, want)
 		}
 	}
@@ -208,8 +208,8 @@ func TestShellWords(t *testing.T) {
 func TestStepsAreAligned(t *testing.T) {
 	t.Parallel()
 	var b bytes.Buffer
-	printStep(&b, "✓", tourStep{What: "short", took: 12 * time.Millisecond})
-	printStep(&b, "✓", tourStep{What: "longer — with a dash", took: 2345 * time.Millisecond})
+	printTourStep(&b, "✓", tourStep{Description: "short", took: 12 * time.Millisecond})
+	printTourStep(&b, "✓", tourStep{Description: "longer — with a dash", took: 2345 * time.Millisecond})
 	lines := strings.Split(strings.TrimSpace(b.String()), "\n")
 	if len([]rune(lines[0])) != len([]rune(lines[1])) || !strings.HasSuffix(lines[0], " 12ms") || !strings.HasSuffix(lines[1], " 2.3s") {
 		t.Errorf("%q", lines)
@@ -219,10 +219,10 @@ func TestStepsAreAligned(t *testing.T) {
 func TestExitStatuses(t *testing.T) {
 	t.Parallel()
 	remote := secret.Errorf(secret.CodeConflict, "refused")
-	if errors.Is(remote, errLocal) || !errors.Is(local(remote), errLocal) || local(nil) != nil {
+	if errors.Is(remote, errLocal) || !errors.Is(markLocal(remote), errLocal) || markLocal(nil) != nil {
 		t.Error("a remote failure is told from a local one by its mark")
 	}
-	if got := secret.CodeOf(local(remote)); got != secret.CodeConflict {
+	if got := secret.CodeOf(markLocal(remote)); got != secret.CodeConflict {
 		t.Error("marking loses the code:", got)
 	}
 }

@@ -11,27 +11,27 @@ import (
 	"golang.org/x/term"
 )
 
-func passphraseFlag(what string) cli.Flag {
+func passphraseFileFlag(what string) cli.Flag {
 	return &cli.StringFlag{Name: "passphrase-file", Usage: "`FILE` with the passphrase, \"-\" for standard input: " + what}
 }
 
-// maxPassphrase is the longest line with a passphrase, in bytes.
-const maxPassphrase = 4096
+// maxPassphraseBytes is the longest line with a passphrase, in bytes.
+const maxPassphraseBytes = 4096
 
-// passphrases reads passphrases from a file, one per line, or from the terminal, without an
+// passphraseReader reads passphrases from a file, one per line, or from the terminal, without an
 // echo.
-type passphrases struct {
+type passphraseReader struct {
 	c     *cli.Context
 	lines *bufio.Scanner // nil: use the terminal, or the file is not open yet
 }
 
-func newPassphrases(c *cli.Context) *passphrases { return &passphrases{c: c} }
+func newPassphraseReader(c *cli.Context) *passphraseReader { return &passphraseReader{c: c} }
 
 // next returns the next passphrase. At the terminal, a new passphrase must be typed twice.
-func (p *passphrases) next(question string, isNew bool) (string, error) {
+func (p *passphraseReader) next(question string, isNew bool) (string, error) {
 	name := p.c.String("passphrase-file")
 	if name == "" {
-		return p.ask(question, isNew)
+		return p.prompt(question, isNew)
 	}
 	if p.lines == nil {
 		source := p.c.App.Reader
@@ -43,22 +43,22 @@ func (p *passphrases) next(question string, isNew bool) (string, error) {
 			defer file.Close()
 			source = file
 		}
-		all, err := io.ReadAll(io.LimitReader(source, 256*maxPassphrase))
+		all, err := io.ReadAll(io.LimitReader(source, 256*maxPassphraseBytes))
 		if err != nil {
 			return "", err
 		}
 		p.lines = bufio.NewScanner(bytes.NewReader(all))
 	}
 	if !p.lines.Scan() {
-		return "", usage("%s: no passphrase is left in the file", question)
+		return "", usageErrorf("%s: no passphrase is left in the file", question)
 	}
 	return p.lines.Text(), nil
 }
 
-func (p *passphrases) ask(question string, isNew bool) (string, error) {
+func (p *passphraseReader) prompt(question string, isNew bool) (string, error) {
 	in, ok := p.c.App.Reader.(*os.File)
 	if !ok || !term.IsTerminal(int(in.Fd())) {
-		return "", usage("%s: there is no terminal to ask at; use --passphrase-file", question)
+		return "", usageErrorf("%s: there is no terminal to ask at; use --passphrase-file", question)
 	}
 	read := func(question string) (string, error) {
 		fmt.Fprintf(p.c.App.ErrWriter, "%s: ", question)
@@ -72,7 +72,7 @@ func (p *passphrases) ask(question string, isNew bool) (string, error) {
 		return first, err
 	}
 	if second, err := read("Once more"); err != nil || second != first {
-		return "", usage("%s: the two are not the same; nothing was written", question)
+		return "", usageErrorf("%s: the two are not the same; nothing was written", question)
 	}
 	return first, nil
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func policyParts() []cli.Flag {
+func policyFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{Name: "name", Usage: "`NAME` of the policy"},
 		&cli.StringFlag{Name: "path-pattern", Usage: "`PATTERN` of paths: exact:TEXT, prefix:TEXT, glob:TEXT or regexp:TEXT"},
@@ -34,15 +34,15 @@ Only a pattern that begins with spike/system grants rights on those reserved pat
 
 func policyCommand() *cli.Command {
 	return &cli.Command{Name: "policy", Usage: "say who may do what", Subcommands: []*cli.Command{
-		{Name: "create", Usage: "create a policy; it must not exist", Description: patternHelp, Flags: policyParts(), Action: with(createPolicy)},
+		{Name: "create", Usage: "create a policy; it must not exist", Description: patternHelp, Flags: policyFlags(), Action: withClient(createPolicy)},
 		{Name: "apply", Usage: "create or replace a policy", Description: patternHelp + "\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what 'policy get --format yaml' prints." +
 			"\nWith --name, it may be a policy in S3's format whose resources are paths of secrets.",
-			Flags:  append([]cli.Flag{&cli.StringFlag{Name: "file", Usage: "YAML or JSON `FILE` with the policy; - is standard input"}}, policyParts()...),
-			Action: with(applyPolicy)},
-		{Name: "get", Usage: "show a policy", ArgsUsage: "NAME", Action: with(getPolicy)},
-		{Name: "list", Usage: "list all policies", Action: with(listPolicies)},
+			Flags:  append([]cli.Flag{&cli.StringFlag{Name: "file", Usage: "YAML or JSON `FILE` with the policy; - is standard input"}}, policyFlags()...),
+			Action: withClient(applyPolicy)},
+		{Name: "get", Usage: "show a policy", ArgsUsage: "NAME", Action: withClient(getPolicy)},
+		{Name: "list", Usage: "list all policies", Action: withClient(listPolicies)},
 		{Name: "delete", Usage: "delete a policy: what it granted is denied from now on", ArgsUsage: "NAME",
-			Flags: []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}}, Action: with(deletePolicy)},
+			Flags: []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}}, Action: withClient(deletePolicy)},
 	}}
 }
 
@@ -52,18 +52,18 @@ func parsePattern(flag, s string) (secret.Pattern, error) {
 	kind, text, ok := strings.Cut(s, ":")
 	switch k := secret.MatchKind(kind); {
 	case s == "":
-		return secret.Pattern{}, usage("--%s is missing", flag)
+		return secret.Pattern{}, usageErrorf("--%s is missing", flag)
 	case ok && (k == secret.Exact || k == secret.Prefix || k == secret.Glob || k == secret.Regexp):
 		return secret.Pattern{Kind: k, Text: text}, nil
 	case strings.HasPrefix(s, "^") && strings.HasSuffix(s, "$"):
 		return secret.Pattern{Kind: secret.Regexp, Text: s}, nil
 	}
-	return secret.Pattern{}, usage("--%s is written exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$", flag)
+	return secret.Pattern{}, usageErrorf("--%s is written exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$", flag)
 }
 
 func policyFromFlags(c *cli.Context) (types.Policy, error) {
 	if c.String("name") == "" {
-		return types.Policy{}, usage("--name is missing")
+		return types.Policy{}, usageErrorf("--name is missing")
 	}
 	id, err := parsePattern("spiffeid-pattern", c.String("spiffeid-pattern"))
 	if err != nil {
@@ -74,9 +74,9 @@ func policyFromFlags(c *cli.Context) (types.Policy, error) {
 		return types.Policy{}, err
 	}
 	if c.String("permissions") == "" {
-		return types.Policy{}, usage("--permissions is missing")
+		return types.Policy{}, usageErrorf("--permissions is missing")
 	}
-	return types.Policy{Name: c.String("name"), SPIFFEID: id, Path: path, Permissions: listed([]string{c.String("permissions")})}, nil
+	return types.Policy{Name: c.String("name"), SPIFFEID: id, Path: path, Permissions: splitCommaList([]string{c.String("permissions")})}, nil
 }
 
 func createPolicy(c *cli.Context, dial dialer) error {
@@ -112,7 +112,7 @@ func applyPolicy(c *cli.Context, dial dialer) error {
 	switch {
 	case err != nil:
 		return err
-	case s3Format.Match(text):
+	case s3PolicyRegexp.Match(text):
 		return applyS3Policy(c, dial, text)
 	case c.IsSet("file"):
 		p, err = policyFromYAML(text)
@@ -139,9 +139,9 @@ func readPolicyFile(c *cli.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, f := range policyParts() {
-		if name := f.Names()[0]; c.IsSet(name) && (name != "name" || !s3Format.Match(text)) {
-			return nil, usage("--%s does not go with --file: the file says it", name)
+	for _, f := range policyFlags() {
+		if name := f.Names()[0]; c.IsSet(name) && (name != "name" || !s3PolicyRegexp.Match(text)) {
+			return nil, usageErrorf("--%s does not go with --file: the file says it", name)
 		}
 	}
 	return text, nil
@@ -152,7 +152,7 @@ func policyFromYAML(text []byte) (p types.Policy, err error) {
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&f); err != nil {
-		return p, usage("the policy file is not understood: %s", strings.ReplaceAll(err.Error(), " in type cli.policyFile", ""))
+		return p, usageErrorf("the policy file is not understood: %s", strings.ReplaceAll(err.Error(), " in type cli.policyFile", ""))
 	}
 	p = f.Policy
 	if p.SPIFFEID == (secret.Pattern{}) {
@@ -171,11 +171,11 @@ func putPolicy(c *cli.Context, ctx context.Context, cl *client.Client, p types.P
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is in force\n", p.Name) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is in force\n", p.Name) })
 }
 
 func getPolicy(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -186,14 +186,14 @@ func getPolicy(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, p, func(w io.Writer) {
-		table(w, []string{"name:", p.Name}, []string{"SPIFFE ids:", pattern(p.SPIFFEID)}, []string{"paths:", pattern(p.Path)},
-			[]string{"permissions:", strings.Join(p.Permissions, ",")}, []string{"created:", shortTime(*p.Created)}, []string{"updated:", shortTime(*p.Updated)})
+	return printResult(c, p, func(w io.Writer) {
+		printTable(w, []string{"name:", p.Name}, []string{"SPIFFE ids:", formatPattern(p.SPIFFEID)}, []string{"paths:", formatPattern(p.Path)},
+			[]string{"permissions:", strings.Join(p.Permissions, ",")}, []string{"created:", formatTime(*p.Created)}, []string{"updated:", formatTime(*p.Updated)})
 	})
 }
 
 func listPolicies(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -204,22 +204,22 @@ func listPolicies(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, types.PoliciesAnswer{Policies: list}, func(w io.Writer) { printPolicies(w, list) })
+	return printResult(c, types.PoliciesResponse{Policies: list}, func(w io.Writer) { printPolicies(w, list) })
 }
 
 func printPolicies(w io.Writer, list []types.Policy) {
 	rows := [][]string{{"NAME", "SPIFFE IDS", "PATHS", "PERMISSIONS"}}
 	for _, p := range list {
-		rows = append(rows, []string{p.Name, pattern(p.SPIFFEID), pattern(p.Path), strings.Join(p.Permissions, ",")})
+		rows = append(rows, []string{p.Name, formatPattern(p.SPIFFEID), formatPattern(p.Path), strings.Join(p.Permissions, ",")})
 	}
-	table(w, rows...)
+	printTable(w, rows...)
 }
 
 func deletePolicy(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
-	if err := confirm(c, fmt.Sprintf("Delete the policy %s?", c.Args().First())); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Delete the policy %s?", c.Args().First())); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -228,14 +228,14 @@ func deletePolicy(c *cli.Context, dial dialer) error {
 	}
 	answer, err := cl.DeletePolicy(ctx, c.Args().First())
 	if secret.CodeOf(err) == secret.CodeNotFound { // it may have been applied in S3's format
-		if parts, _ := listParts(ctx, cl, c.Args().First()); len(parts) > 0 {
-			answer, err = deleteParts(ctx, cl, parts)
+		if parts, _ := listPolicyParts(ctx, cl, c.Args().First()); len(parts) > 0 {
+			answer, err = deletePolicyParts(ctx, cl, parts)
 		}
 	}
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is deleted\n", c.Args().First()) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is deleted\n", c.Args().First()) })
 }
 
-func pattern(p secret.Pattern) string { return string(p.Kind) + ":" + p.Text }
+func formatPattern(p secret.Pattern) string { return string(p.Kind) + ":" + p.Text }

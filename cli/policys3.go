@@ -15,11 +15,11 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// s3Format recognises a policy in S3's format, even one with a syntax error.
-var s3Format = regexp.MustCompile(`(?s)^\s*\{.*"Statement"\s*:`)
+// s3PolicyRegexp recognises a policy in S3's format, even one with a syntax error.
+var s3PolicyRegexp = regexp.MustCompile(`(?s)^\s*\{.*"Statement"\s*:`)
 
-// translatedAnswer is the document of "policy apply" for a file in S3's format.
-type translatedAnswer struct {
+// s3PolicyApplyResult is the document of "policy apply" for a file in S3's format.
+type s3PolicyApplyResult struct {
 	Policies []types.Policy `json:"policies"`
 	Deleted  []string       `json:"deleted,omitempty"` // names of the previous edition's policies
 	Notes    []string       `json:"notes,omitempty"`
@@ -30,25 +30,25 @@ type translatedAnswer struct {
 func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	name := c.String("name")
 	if name == "" {
-		return usage("a policy in S3's format needs --name; a later edition replaces it by that name")
+		return usageErrorf("a policy in S3's format needs --name; a later edition replaces it by that name")
 	}
-	t, err := translate(text, name)
+	t, err := translateS3Policy(text, name)
 	if err != nil {
-		return hinted{local(err), "nothing was changed; a previous edition stays in force"}
+		return hintedError{markLocal(err), "nothing was changed; a previous edition stays in force"}
 	}
 	cl, ctx, err := dial()
 	if err != nil {
 		return err
 	}
-	previous, err := listParts(ctx, cl, name)
+	previous, err := listPolicyParts(ctx, cl, name)
 	if err != nil {
 		return err
 	}
 	incomplete := func(err error) error {
 		return fmt.Errorf("%w; parts of both editions may be in force: run the command again", err)
 	}
-	answer := translatedAnswer{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
-	for _, part := range t.Parts {
+	answer := s3PolicyApplyResult{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
+	for _, part := range t.Policies {
 		p := types.Policy{Name: part.Name, SPIFFEID: part.SPIFFEID, Path: part.Path,
 			Permissions: part.Permissions.Names()}
 		if _, err := cl.PutPolicy(ctx, p); err != nil {
@@ -57,13 +57,13 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 		answer.Policies = append(answer.Policies, p)
 		answer.Deleted = slices.DeleteFunc(answer.Deleted, func(n string) bool { return n == p.Name })
 	}
-	if _, err := deleteParts(ctx, cl, answer.Deleted); err != nil {
+	if _, err := deletePolicyParts(ctx, cl, answer.Deleted); err != nil {
 		return incomplete(err)
 	}
-	if len(t.Parts) == 0 {
+	if len(t.Policies) == 0 {
 		answer.Notes = append(answer.Notes, "the file grants nothing")
 	}
-	return show(c, answer, func(w io.Writer) {
+	return printResult(c, answer, func(w io.Writer) {
 		printPolicies(w, answer.Policies)
 		for _, note := range answer.Notes {
 			fmt.Fprintln(c.App.ErrWriter, "Note:", note)
@@ -74,7 +74,7 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	})
 }
 
-func translate(text []byte, name string) (s3policy.Translation, error) {
+func translateS3Policy(text []byte, name string) (s3policy.Translation, error) {
 	p, err := s3policy.Parse(text)
 	if err != nil {
 		return s3policy.Translation{}, err
@@ -82,18 +82,18 @@ func translate(text []byte, name string) (s3policy.Translation, error) {
 	return p.Translate(name)
 }
 
-// listParts returns the names of the policies that were applied under name, in either format.
-func listParts(ctx context.Context, cl *client.Client, name string) (parts []string, err error) {
+// listPolicyParts returns the names of the policies that were applied under name, in either format.
+func listPolicyParts(ctx context.Context, cl *client.Client, name string) (parts []string, err error) {
 	all, err := cl.ListPolicies(ctx)
 	for _, p := range all {
-		if p.Name == name || s3policy.IsPartOf(p.Name, name) {
+		if p.Name == name || s3policy.IsTranslatedFrom(p.Name, name) {
 			parts = append(parts, p.Name)
 		}
 	}
 	return parts, err
 }
 
-func deleteParts(ctx context.Context, cl *client.Client, parts []string) (last types.ChangeAnswer, err error) {
+func deletePolicyParts(ctx context.Context, cl *client.Client, parts []string) (last types.ChangeResponse, err error) {
 	for _, part := range parts {
 		if last, err = cl.DeletePolicy(ctx, part); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
 			return last, err

@@ -19,9 +19,9 @@ func quotaCommand() *cli.Command {
 				&cli.StringFlag{Name: "size", Usage: "`BYTES` that the secrets may take, such as 10MiB"},
 				&cli.Uint64Flag{Name: "secrets", DefaultText: "no limit", Usage: "`NUMBER` of secrets"},
 			},
-			Action: with(setQuota)},
-		{Name: "list", Usage: "show all quotas with their use", Action: with(listQuotas)},
-		{Name: "delete", Usage: "lift the limits of PATH; its secrets stay", ArgsUsage: "PATH", Action: with(deleteQuota)},
+			Action: withClient(setQuota)},
+		{Name: "list", Usage: "show all quotas with their use", Action: withClient(listQuotas)},
+		{Name: "delete", Usage: "lift the limits of PATH; its secrets stay", ArgsUsage: "PATH", Action: withClient(deleteQuota)},
 	}}
 }
 
@@ -35,13 +35,13 @@ func parseSize(text string) (uint64, error) {
 	}
 	n, err := strconv.ParseUint(strings.TrimSpace(number), 10, 62-shift)
 	if err != nil || n == 0 {
-		return 0, usage("%q is not a size such as 500KiB, 10MiB or 1GiB", text)
+		return 0, usageErrorf("%q is not a size such as 500KiB, 10MiB or 1GiB", text)
 	}
 	return n << shift, nil
 }
 
 func setQuota(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	q := types.Quota{Path: strings.TrimSuffix(c.Args().First(), "/"), MaxSecrets: c.Uint64("secrets")}
@@ -52,7 +52,7 @@ func setQuota(c *cli.Context, dial dialer) error {
 		}
 	}
 	if q.MaxBytes == 0 && q.MaxSecrets == 0 {
-		return usage("give --size, --secrets, or both; 'spikectl quota delete PATH' lifts the limits")
+		return usageErrorf("give --size, --secrets, or both; 'spikectl quota delete PATH' lifts the limits")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -62,13 +62,13 @@ func setQuota(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, limitsText(q)) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, formatQuotaLimits(q)) })
 }
 
-func limitsText(q types.Quota) string {
+func formatQuotaLimits(q types.Quota) string {
 	var parts []string
 	if q.MaxBytes > 0 {
-		parts = append(parts, bytesText(q.MaxBytes))
+		parts = append(parts, formatBytes(q.MaxBytes))
 	}
 	if q.MaxSecrets > 0 {
 		parts = append(parts, strconv.FormatUint(q.MaxSecrets, 10)+" secrets")
@@ -77,7 +77,7 @@ func limitsText(q types.Quota) string {
 }
 
 func listQuotas(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -88,24 +88,24 @@ func listQuotas(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, types.QuotasAnswer{Quotas: list}, func(w io.Writer) {
+	return printResult(c, types.QuotasResponse{Quotas: list}, func(w io.Writer) {
 		rows := [][]string{{"PATH", "SIZE", "OF", "SECRETS", "OF"}}
 		for _, q := range list {
 			size, secrets := "-", "-"
 			if q.MaxBytes > 0 {
-				size = bytesText(q.MaxBytes)
+				size = formatBytes(q.MaxBytes)
 			}
 			if q.MaxSecrets > 0 {
 				secrets = strconv.FormatUint(q.MaxSecrets, 10)
 			}
-			rows = append(rows, []string{q.Path, bytesText(q.Bytes), size, strconv.FormatUint(q.Secrets, 10), secrets})
+			rows = append(rows, []string{q.Path, formatBytes(q.Bytes), size, strconv.FormatUint(q.Secrets, 10), secrets})
 		}
-		table(w, rows...)
+		printTable(w, rows...)
 	})
 }
 
 func deleteQuota(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -117,5 +117,5 @@ func deleteQuota(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s has no quota any more\n", path) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s has no quota any more\n", path) })
 }

@@ -26,7 +26,7 @@ func offlineCommands() []*cli.Command {
 	dir := &cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` of the stopped peer"}
 	auditDir := &cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "its audit `DIRECTORY` (default: audit in the data directory)"}
 	return []*cli.Command{
-		{Name: "inspect", Usage: "show what a stopped peer's data directory holds", Flags: []cli.Flag{dir}, Action: inspectData},
+		{Name: "inspect", Usage: "show what a stopped peer's data directory holds", Flags: []cli.Flag{dir}, Action: inspectDataDir},
 		{Name: "recover", Usage: "after a majority lost its disks: go on from one stopped peer", Flags: []cli.Flag{dir, auditDir,
 			&cli.StringFlag{Name: "peers", Usage: "all survivors, this one included: `ID=HOST:PORT,…`"},
 			&cli.StringSliceFlag{Name: "report", Usage: "`FILE` with what 'spikectl cluster inspect --format json' says of a survivor that is stopped, too"},
@@ -40,12 +40,12 @@ func offlineCommands() []*cli.Command {
 				"may hold more. Afterwards start this peer, and bring the others back: of each move raft/ out of its data\n" +
 				"directory and leave audit/ there, then 'spikectl cluster join ID HOST:PORT' and promote. One that comes back as it was is told, and ends.\n" +
 				"Interrupted, it is run again with the same arguments.",
-			Action: recoverData},
+			Action: recoverFromDataDir},
 	}
 }
 
-// dataReport is the document of 'cluster inspect', and the format of the files for --report.
-type dataReport struct {
+// dataDirReport is the document of 'cluster inspect', and the format of the files for --report.
+type dataDirReport struct {
 	ID          string         `json:"id"`
 	ClusterID   string         `json:"clusterId"`
 	Incarnation uint64         `json:"incarnation"`
@@ -63,34 +63,34 @@ type reportMember struct {
 	Voter   bool   `json:"voter"`
 }
 
-func reportOf(r cluster.Report) dataReport {
-	d := dataReport{r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex, []reportMember{}, r.Recovering, r.SupersededBy}
+func newDataDirReport(r cluster.DataDirReport) dataDirReport {
+	d := dataDirReport{r.ID, hex.EncodeToString(r.ClusterID[:]), r.Incarnation, r.LastTerm, r.LastIndex, []reportMember{}, r.Recovering, r.SupersededBy}
 	for _, m := range r.Members {
 		d.Members = append(d.Members, reportMember(m))
 	}
 	return d
 }
 
-func (d dataReport) report() (r cluster.Report, err error) {
+func (d dataDirReport) toClusterReport() (r cluster.DataDirReport, err error) {
 	id, err := hex.DecodeString(d.ClusterID)
 	if err != nil || len(id) != 16 || d.ID == "" || d.Incarnation == 0 {
 		return r, errors.New("it is not a report of 'spikectl cluster inspect --format json'")
 	}
-	return cluster.Report{ID: d.ID, ClusterID: [16]byte(id), Incarnation: d.Incarnation, LastTerm: d.LastTerm, LastIndex: d.LastIndex}, nil
+	return cluster.DataDirReport{ID: d.ID, ClusterID: [16]byte(id), Incarnation: d.Incarnation, LastTerm: d.LastTerm, LastIndex: d.LastIndex}, nil
 }
 
-func dataDir(c *cli.Context) (string, error) {
-	if err := errors.Join(checkFormat(c), arguments(c, 0, 0)); err != nil {
+func dataDirFromFlags(c *cli.Context) (string, error) {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return "", err
 	}
 	if c.String("data-dir") == "" {
-		return "", usage("name the data directory of the stopped peer: --data-dir")
+		return "", usageErrorf("name the data directory of the stopped peer: --data-dir")
 	}
 	return c.String("data-dir"), nil
 }
 
-func inspectData(c *cli.Context) error {
-	dir, err := dataDir(c)
+func inspectDataDir(c *cli.Context) error {
+	dir, err := dataDirFromFlags(c)
 	if err != nil {
 		return err
 	}
@@ -98,11 +98,11 @@ func inspectData(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	d := reportOf(r)
-	return show(c, d, func(w io.Writer) { printReport(w, d) })
+	d := newDataDirReport(r)
+	return printResult(c, d, func(w io.Writer) { printDataDirReport(w, d) })
 }
 
-func printReport(w io.Writer, d dataReport) {
+func printDataDirReport(w io.Writer, d dataDirReport) {
 	fmt.Fprintf(w, "Peer      %s, of cluster %s, incarnation %d\nLog       ends at entry %d of term %d\n", d.ID, d.ClusterID, d.Incarnation, d.LastIndex, d.LastTerm)
 	if d.Recovering {
 		fmt.Fprintln(w, "Recovery  was interrupted: run 'spikectl cluster recover' again")
@@ -112,13 +112,13 @@ func printReport(w io.Writer, d dataReport) {
 	}
 	rows := [][]string{{"MEMBER", "VOTE", "ADDRESS"}}
 	for _, m := range d.Members {
-		rows = append(rows, []string{m.ID, yesNo(m.Voter), m.Address})
+		rows = append(rows, []string{m.ID, formatYesNo(m.Voter), m.Address})
 	}
-	table(w, rows...)
+	printTable(w, rows...)
 }
 
-func recoverData(c *cli.Context) error {
-	dir, err := dataDir(c)
+func recoverFromDataDir(c *cli.Context) error {
+	dir, err := dataDirFromFlags(c)
 	if err != nil {
 		return err
 	}
@@ -126,13 +126,13 @@ func recoverData(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	r := node.Recovery{DataDir: dir, AuditDir: c.String("audit-dir"), Force: c.Bool("force"), Mistaken: c.Bool("mistaken-recovery"), DryRun: c.Bool("dry-run"), Who: whoAmI(),
+	r := node.RecoverOptions{DataDir: dir, AuditDir: c.String("audit-dir"), Force: c.Bool("force"), Mistaken: c.Bool("mistaken-recovery"), DryRun: c.Bool("dry-run"), Operator: localUserName(),
 		Logger: slog.New(slog.DiscardHandler)}
 	var ids []string
-	for _, item := range listed([]string{c.String("peers")}) {
+	for _, item := range splitCommaList([]string{c.String("peers")}) {
 		id, address, ok := strings.Cut(item, "=")
 		if !ok || id == "" || address == "" || slices.Contains(ids, id) {
-			return usage("--peers: %q is not written ID=HOST:PORT, or is there twice", item)
+			return usageErrorf("--peers: %q is not written ID=HOST:PORT, or is there twice", item)
 		}
 		ids = append(ids, id)
 		if id == here.ID {
@@ -140,14 +140,14 @@ func recoverData(c *cli.Context) error {
 		}
 	}
 	if r.Address == "" {
-		return usage("--peers must list all survivors, this one (%s) included: %s=HOST:PORT,…", here.ID, here.ID)
+		return usageErrorf("--peers must list all survivors, this one (%s) included: %s=HOST:PORT,…", here.ID, here.ID)
 	}
-	if r.Others, err = otherReports(c, here, ids); err != nil {
+	if r.OtherReports, err = collectSurvivorReports(c, here, ids); err != nil {
 		return err
 	}
-	before, incarnation, err := node.Recover(c.Context, node.Recovery{DataDir: r.DataDir, Address: r.Address, Others: r.Others, Force: r.Force, Mistaken: r.Mistaken, DryRun: true})
+	before, incarnation, err := node.Recover(c.Context, node.RecoverOptions{DataDir: r.DataDir, Address: r.Address, OtherReports: r.OtherReports, Force: r.Force, Mistaken: r.Mistaken, DryRun: true})
 	if err != nil {
-		return local(err)
+		return markLocal(err)
 	}
 	var lost []string
 	for _, m := range before.Members {
@@ -161,14 +161,14 @@ func recoverData(c *cli.Context) error {
 		fmt.Fprintf(w, "Not listed, so permanently lost: %s. What they acknowledged beyond that entry is gone.\n", strings.Join(lost, ", "))
 	}
 	if r.Force {
-		for _, line := range forcedLosses(before, r.Others, ids) {
+		for _, line := range describeForcedLosses(before, r.OtherReports, ids) {
 			fmt.Fprintln(w, line)
 		}
 	}
 	if r.DryRun {
 		fmt.Fprintln(w, "Nothing was changed (--dry-run).")
 	} else {
-		if err := confirm(c, fmt.Sprintf("Recover the cluster from %s alone?", here.ID)); err != nil {
+		if err := confirmIrreversible(c, fmt.Sprintf("Recover the cluster from %s alone?", here.ID)); err != nil {
 			return err
 		}
 		if before, incarnation, err = node.Recover(c.Context, r); err != nil {
@@ -176,32 +176,32 @@ func recoverData(c *cli.Context) error {
 		}
 	}
 	answer := struct {
-		Before      dataReport `json:"before"`
-		Incarnation uint64     `json:"incarnation,omitempty"`
-		Lost        []string   `json:"lost"`
-		DryRun      bool       `json:"dryRun"`
-	}{reportOf(before), incarnation, lost, r.DryRun}
+		Before      dataDirReport `json:"before"`
+		Incarnation uint64        `json:"incarnation,omitempty"`
+		Lost        []string      `json:"lost"`
+		DryRun      bool          `json:"dryRun"`
+	}{newDataDirReport(before), incarnation, lost, r.DryRun}
 	if r.DryRun {
 		answer.Incarnation = 0 // the actual recovery chooses a new one
 	}
-	return show(c, answer, func(io.Writer) {
+	return printResult(c, answer, func(io.Writer) {
 		if !r.DryRun {
 			fmt.Fprintf(w, "Recovered: incarnation %d. Start %s; then join the others, each with raft/ moved out of its data directory and audit/ left there: 'spikectl cluster join ID HOST:PORT'\n", incarnation, here.ID)
 		}
 	})
 }
 
-// otherReports returns the reports of the other survivors, from files and from their APIs.
-func otherReports(c *cli.Context, here cluster.Report, ids []string) ([]cluster.Report, error) {
-	known := map[string]cluster.Report{}
+// collectSurvivorReports returns the reports of the other survivors, from files and from their APIs.
+func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []string) ([]cluster.DataDirReport, error) {
+	known := map[string]cluster.DataDirReport{}
 	for _, file := range c.StringSlice("report") {
 		b, err := os.ReadFile(file)
 		if err != nil {
 			return nil, err
 		}
-		var d dataReport
+		var d dataDirReport
 		if err = json.Unmarshal(b, &d); err == nil {
-			known[d.ID], err = d.report()
+			known[d.ID], err = d.toClusterReport()
 		}
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", file, err)
@@ -217,7 +217,7 @@ func otherReports(c *cli.Context, here cluster.Report, ids []string) ([]cluster.
 	}
 	why := errors.New("it does not answer, and there is no report")
 	if len(missing()) > 0 {
-		if err := askSurvivors(c, known); err != nil {
+		if err := querySurvivors(c, known); err != nil {
 			if errors.Is(err, errHasQuorum) {
 				return nil, err
 			}
@@ -225,10 +225,10 @@ func otherReports(c *cli.Context, here cluster.Report, ids []string) ([]cluster.
 		}
 	}
 	if left := missing(); len(left) > 0 && !c.Bool("force") {
-		return nil, hinted{fmt.Errorf("it is not known what %s holds: %w", strings.Join(left, ", "), why),
+		return nil, hintedError{fmt.Errorf("it is not known what %s holds: %w", strings.Join(left, ", "), why),
 			"give its API address (--address), or stop it and give --report FILE of 'spikectl cluster inspect --format json'; one that is lost is not listed in --peers"}
 	}
-	var list []cluster.Report
+	var list []cluster.DataDirReport
 	for id, r := range known {
 		if id != here.ID {
 			list = append(list, r)
@@ -237,19 +237,19 @@ func otherReports(c *cli.Context, here cluster.Report, ids []string) ([]cluster.
 	return list, nil
 }
 
-// forcedLosses lists the data of the survivors ids that the recovered peer lacks, or may lack.
+// describeForcedLosses lists the data of the survivors ids that the recovered peer lacks, or may lack.
 // Without --force, such a loss stops the recovery.
-func forcedLosses(here cluster.Report, others []cluster.Report, ids []string) (lines []string) {
+func describeForcedLosses(here cluster.DataDirReport, others []cluster.DataDirReport, ids []string) (lines []string) {
 	for _, id := range ids {
-		at := slices.IndexFunc(others, func(o cluster.Report) bool { return o.ID == id })
+		at := slices.IndexFunc(others, func(o cluster.DataDirReport) bool { return o.ID == id })
 		switch {
 		case id == here.ID:
 		case at < 0:
 			lines = append(lines, fmt.Sprintf("Not known what %s holds: it may be more, and would be lost.", id))
-		case others[at].Incarnation != here.Incarnation || !others[at].Newer(here):
+		case others[at].Incarnation != here.Incarnation || !others[at].IsNewerThan(here):
 		case others[at].LastTerm == here.LastTerm:
 			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds %s more (up to %d of term %d).", id,
-				countAs(int(others[at].LastIndex-here.LastIndex), "entry", "entries"), others[at].LastIndex, others[at].LastTerm))
+				pluralizeAs(int(others[at].LastIndex-here.LastIndex), "entry", "entries"), others[at].LastIndex, others[at].LastTerm))
 		default: // it is unknown where the two logs diverge
 			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds newer entries (up to %d of term %d).", id, others[at].LastIndex, others[at].LastTerm))
 		}
@@ -259,8 +259,8 @@ func forcedLosses(here cluster.Report, others []cluster.Report, ids []string) (l
 
 var errHasQuorum = errors.New("there is a quorum, and nothing to recover")
 
-// askSurvivors asks the peers at all configured addresses for the state of their data.
-func askSurvivors(c *cli.Context, known map[string]cluster.Report) error {
+// querySurvivors asks the peers at all configured addresses for the state of their data.
+func querySurvivors(c *cli.Context, known map[string]cluster.DataDirReport) error {
 	cl, ctx, done, err := connect(c)
 	if err != nil {
 		return err
@@ -274,13 +274,13 @@ func askSurvivors(c *cli.Context, known map[string]cluster.Report) error {
 			continue // the caller reports peers without an answer
 		}
 		if status.Leader != "" && !c.Bool("force") {
-			return fmt.Errorf("%w: %s follows the leader %s", errHasQuorum, status.AskedPeer, status.Leader)
+			return fmt.Errorf("%w: %s follows the leader %s", errHasQuorum, status.RespondingPeer, status.Leader)
 		}
 		for _, p := range status.Peers {
-			if _, have := known[p.ID]; have || p.ID != status.AskedPeer || !p.Reachable {
+			if _, have := known[p.ID]; have || p.ID != status.RespondingPeer || !p.Reachable {
 				continue
 			}
-			r, err := dataReport{ID: p.ID, ClusterID: status.ClusterID, Incarnation: status.Incarnation, LastTerm: p.LastTerm, LastIndex: p.LastIndex}.report()
+			r, err := dataDirReport{ID: p.ID, ClusterID: status.ClusterID, Incarnation: status.Incarnation, LastTerm: p.LastTerm, LastIndex: p.LastIndex}.toClusterReport()
 			if err != nil {
 				return fmt.Errorf("%s: what it says of its data is not understood", p.ID)
 			}
@@ -290,7 +290,7 @@ func askSurvivors(c *cli.Context, known map[string]cluster.Report) error {
 	return nil
 }
 
-func whoAmI() string {
+func localUserName() string {
 	if u, err := user.Current(); err == nil {
 		return "local user " + u.Username
 	}

@@ -16,9 +16,9 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// rekeyPatience is the least time limit for a rekey, which waits for Keepers. --timeout may
+// minRekeyTimeout is the least time limit for a rekey, which waits for Keepers. --timeout may
 // extend it.
-const rekeyPatience = time.Minute
+const minRekeyTimeout = time.Minute
 
 func rekeyCommand() *cli.Command {
 	return &cli.Command{Name: "rekey", Usage: "give the cluster a new root key, and Keepers new shares (role superuser)",
@@ -36,14 +36,14 @@ func rekeyCommand() *cli.Command {
 			&cli.StringFlag{Name: "id", Usage: "`ID` of an earlier run whose outcome is unknown: what that has done is not done again"},
 			&cli.BoolFlag{Name: "cancel", Usage: "give up a rekey that was begun and not committed"},
 		},
-		Action: over(connectForever, rekey)}
+		Action: withConnection(connectWithoutTimeout, rekey)}
 }
 
 func rekey(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
-	if err := rekeyFlags(c); err != nil {
+	if err := checkRekeyFlags(c); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -51,14 +51,14 @@ func rekey(c *cli.Context, dial dialer) error {
 		return err
 	}
 	say := func(format string, args ...any) { fmt.Fprintf(c.App.ErrWriter, format+"\n", args...) }
-	within, cancel := context.WithTimeout(ctx, max(rekeyPatience, c.Duration("timeout")))
+	within, cancel := context.WithTimeout(ctx, max(minRekeyTimeout, c.Duration("timeout")))
 	defer cancel()
 	if c.Bool("cancel") {
 		set, err := cl.CancelRekey(within)
 		if err != nil {
-			return needsRole(err, "superuser")
+			return withRoleHint(err, "superuser")
 		}
-		return show(c, map[string]string{"cancelled": set}, func(io.Writer) {
+		return printResult(c, map[string]string{"cancelled": set}, func(io.Writer) {
 			if set == "" {
 				say("no rekey is pending")
 				return
@@ -66,48 +66,48 @@ func rekey(c *cli.Context, dial dialer) error {
 			say("the pending share set %.8s was given up; the root key is what it was", set)
 		})
 	}
-	q := types.RekeyRequest{ID: c.String("id"), Shares: c.Int("shares"), Threshold: c.Int("threshold"), Keepers: listed(c.StringSlice("keepers")),
+	q := types.RekeyRequest{ID: c.String("id"), Shares: c.Int("shares"), Threshold: c.Int("threshold"), Keepers: splitCommaList(c.StringSlice("keepers")),
 		AllowSingleShare: c.Bool("allow-single-share"), Force: c.Bool("force")}
 	if q.ID == "" {
 		q.ID = types.NewID()
 	}
 	say("making a new root key, and giving the Keepers their shares …")
-	heard := noteQuiet(c)
+	heard := startSlowResponseNotice(c)
 	err = cl.Rekey(within, q)
 	heard()
-	if secret.CodeOf(err) == secret.CodeUnknown {
-		return hinted{err, "run the same command again, with --id " + q.ID}
+	if secret.CodeOf(err) == secret.CodeOutcomeUnknown {
+		return hintedError{err, "run the same command again, with --id " + q.ID}
 	}
 	if err != nil {
-		return needsRole(err, "superuser")
+		return withRoleHint(err, "superuser")
 	}
 	say("committed: the older recovery shares no longer open the cluster. ALARM until there are new ones: " +
 		"'spikectl operator recover --recipients-file FILE' (role recover)")
 	if text := awaitArchivedKeyring(ctx, cl); text != "" {
 		say("%s", text)
 	}
-	keys, err := finishRekey(ctx, cl, c.Bool("wait"), say)
+	keys, err := awaitReencryption(ctx, cl, c.Bool("wait"), say)
 	if err != nil {
-		return hinted{err, "the rekey is committed; what follows goes on by itself: 'spikectl key status'"}
+		return hintedError{err, "the rekey is committed; what follows goes on by itself: 'spikectl key status'"}
 	}
 	if keys.ShareSet != nil { // the defaults may have changed the numbers
 		say("share set: %s", describeShareSet(keys.ShareSet))
 	}
-	return show(c, map[string]any{"rekeyed": true, "id": q.ID, "shareSet": keys.ShareSet, "stale": keys.Stale}, func(io.Writer) {})
+	return printResult(c, map[string]any{"rekeyed": true, "id": q.ID, "shareSet": keys.ShareSet, "stale": keys.Stale}, func(io.Writer) {})
 }
 
-// keyringTimeout bounds the wait for the archive after a rekey. A healthy archive needs about a second.
-const keyringTimeout = 10 * time.Second
+// archivedKeyringTimeout bounds the wait for the archive after a rekey. A healthy archive needs about a second.
+const archivedKeyringTimeout = 10 * time.Second
 
 // awaitArchivedKeyring waits until the archive has the log up to a committed rekey, and so its keyring.
 // It returns a text that says which recovery shares open the archive, or "" if there is no archive.
 func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
-	ctx, cancel := context.WithTimeout(ctx, keyringTimeout)
+	ctx, cancel := context.WithTimeout(ctx, archivedKeyringTimeout)
 	defer cancel()
 	var rekeyed uint64 // an index at or after the commit of the rekey; 0 while unknown
 	for failing := false; !failing; failing = failing || !wait.Sleep(ctx, 200*time.Millisecond) {
 		status, err := cl.Status(ctx)
-		if err != nil || status.Outdated {
+		if err != nil || status.Stale {
 			continue
 		}
 		archived := func(p types.PeerStatus) bool { return p.Archive != nil && !p.Archive.Rehearsal }
@@ -121,7 +121,7 @@ func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
 		}
 		for _, p := range status.Peers {
 			if a := p.Archive; a != nil && a.Active {
-				if a.Shipped >= rekeyed {
+				if a.ShippedIndex >= rekeyed {
 					return "the archive has the new keyring, so the new shares open it. " +
 						"The older shares still open what was archived before, and copies of it"
 				}
@@ -133,12 +133,12 @@ func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
 		"open it: keep them until 'spikectl status' says that the archive has everything"
 }
 
-// rekeyFlags refuses flags that would be misunderstood. A number of 0, from an unset variable,
+// checkRekeyFlags refuses flags that would be misunderstood. A number of 0, from an unset variable,
 // would mean the default. Other flags have no effect with --cancel.
-func rekeyFlags(c *cli.Context) error {
+func checkRekeyFlags(c *cli.Context) error {
 	for _, name := range []string{"shares", "threshold"} {
 		if c.IsSet(name) && c.Int(name) < 1 {
-			return usage("--%s %d: give 1 or more, or leave it out", name, c.Int(name))
+			return usageErrorf("--%s %d: give 1 or more, or leave it out", name, c.Int(name))
 		}
 	}
 	if !c.Bool("cancel") {
@@ -146,16 +146,16 @@ func rekeyFlags(c *cli.Context) error {
 	}
 	for _, name := range []string{"shares", "threshold", "keepers", "allow-single-share", "force", "wait", "id"} {
 		if c.IsSet(name) {
-			return usage("--cancel begins nothing: leave out --%s", name)
+			return usageErrorf("--cancel begins nothing: leave out --%s", name)
 		}
 	}
 	return nil
 }
 
-// finishRekey reports the work that continues after a rekey. The peers take the new root key,
+// awaitReencryption reports the work that continues after a rekey. The peers take the new root key,
 // keys of the previous one are rotated, and records are re-encrypted. If all is false, it asks
 // only once.
-func finishRekey(ctx context.Context, cl *client.Client, all bool, say func(string, ...any)) (types.KeysAnswer, error) {
+func awaitReencryption(ctx context.Context, cl *client.Client, all bool, say func(string, ...any)) (types.KeysResponse, error) {
 	said, peers := "", 0
 	for {
 		keys, err := cl.Keys(ctx)
@@ -165,12 +165,12 @@ func finishRekey(ctx context.Context, cl *client.Client, all bool, say func(stri
 		now := ""
 		switch {
 		case keys.Inherited:
-			if peers, err = peersOn(ctx, cl, keys.ShareSet); err != nil {
+			if peers, err = countPeersOnShareSet(ctx, cl, keys.ShareSet); err != nil {
 				return keys, err
 			}
-			now = fmt.Sprintf("%s with the new root key; then the previous keys are rotated", count(peers, "peer"))
+			now = fmt.Sprintf("%s with the new root key; then the previous keys are rotated", pluralize(peers, "peer"))
 		case keys.Stale > 0:
-			now = fmt.Sprintf("re-encrypting: %d of %s left", keys.Stale, count(keys.Records, "record"))
+			now = fmt.Sprintf("re-encrypting: %d of %s left", keys.Stale, pluralize(keys.Records, "record"))
 		default:
 			say("done: every record is encrypted under keys of the new root key")
 			return keys, nil
@@ -187,8 +187,8 @@ func finishRekey(ctx context.Context, cl *client.Client, all bool, say func(stri
 	}
 }
 
-// peersOn returns the number of peers that use the root key of a share set.
-func peersOn(ctx context.Context, cl *client.Client, set *types.ShareSet) (n int, err error) {
+// countPeersOnShareSet returns the number of peers that use the root key of a share set.
+func countPeersOnShareSet(ctx context.Context, cl *client.Client, set *types.ShareSet) (n int, err error) {
 	status, err := cl.Status(ctx)
 	for _, p := range status.Peers {
 		if set != nil && p.ShareSet == set.ID {
@@ -206,5 +206,5 @@ func describeShareSet(s *types.ShareSet) string {
 			names = append(names, name)
 		}
 	}
-	return fmt.Sprintf("%.8s, %d of %s unseal, at %s", s.ID, s.Threshold, count(s.Shares, "share"), strings.Join(names, ", "))
+	return fmt.Sprintf("%.8s, %d of %s unseal, at %s", s.ID, s.Threshold, pluralize(s.Shares, "share"), strings.Join(names, ", "))
 }

@@ -23,33 +23,33 @@ func replaceCommand() *cli.Command {
 			"link; start NEW with --join, before this or after. It takes as long as NEW takes to catch up (--timeout,\n" +
 			"10m). Interrupted, it is run again with the same arguments and goes on; after OLD lost its vote, with\n" +
 			"--voter.",
-		Action: over(connectBounded, replaceMember)}
+		Action: withConnection(connectWithTimeout, replaceMember)}
 }
 
-// replacePatience is the default time limit for a replacement, including the time to catch up.
-const replacePatience = 10 * time.Minute
+// replaceTimeout is the default time limit for a replacement, including the time to catch up.
+const replaceTimeout = 10 * time.Minute
 
 // replaceMember repeatedly reads the members and takes the next step. It needs no other state,
 // because the members show the steps that are done, by this run or an earlier one.
 func replaceMember(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 3, 3); err != nil {
+	if err := checkArgCount(c, 3, 3); err != nil {
 		return err
 	}
-	r := replacement{old: c.Args().Get(0), id: c.Args().Get(1), address: c.Args().Get(2), vote: c.Bool("voter"), known: c.Bool("voter") || c.Bool("learner")}
+	r := memberReplacement{oldID: c.Args().Get(0), newID: c.Args().Get(1), address: c.Args().Get(2), wantVoter: c.Bool("voter"), voterDecided: c.Bool("voter") || c.Bool("learner")}
 	if c.Bool("voter") && c.Bool("learner") {
-		return usage("--voter and --learner do not go together")
+		return usageErrorf("--voter and --learner do not go together")
 	}
-	if err := checkLink(r.address); err != nil {
+	if err := checkPeerAddress(r.address); err != nil {
 		return err
 	}
-	if r.old == r.id {
-		return usage("%s cannot take its own place: to bring it back without its data, remove it, then join and promote it", r.old)
+	if r.oldID == r.newID {
+		return usageErrorf("%s cannot take its own place: to bring it back without its data, remove it, then join and promote it", r.oldID)
 	}
-	if err := confirm(c, fmt.Sprintf("Put %s in the place of %s, and remove %s?", r.id, r.old, r.old)); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Put %s in the place of %s, and remove %s?", r.newID, r.oldID, r.oldID)); err != nil {
 		return err
 	}
 	if !c.IsSet("timeout") {
-		if err := c.Set("timeout", replacePatience.String()); err != nil {
+		if err := c.Set("timeout", replaceTimeout.String()); err != nil {
 			return err
 		}
 	}
@@ -60,24 +60,24 @@ func replaceMember(c *cli.Context, dial dialer) error {
 	said := ""
 	var late error // error to report when the time is up
 	for {
-		heard := noteQuiet(c)
-		step, err := r.next(ctx, cl)
+		heard := startSlowResponseNotice(c)
+		step, err := r.nextStep(ctx, cl)
 		heard()
 		if err != nil && ctx.Err() != nil && late != nil {
 			return late
 		}
 		if err != nil {
-			return needsRole(err, "superuser")
+			return withRoleHint(err, "superuser")
 		}
 		if step.do == nil {
 			break
 		}
-		if step.says != said {
-			said = step.says
+		if step.message != said {
+			said = step.message
 			fmt.Fprintln(c.App.ErrWriter, said)
 		}
 		attempt, cancel := context.WithTimeout(ctx, 15*time.Second)
-		heard = noteQuiet(c)
+		heard = startSlowResponseNotice(c)
 		err = step.do(attempt)
 		heard()
 		cancel()
@@ -86,14 +86,14 @@ func replaceMember(c *cli.Context, dial dialer) error {
 			continue
 		}
 		again := "run the same command again"
-		if r.demoted {
-			again += fmt.Sprintf(", with --voter: %s has no vote any more", r.old)
+		if r.oldDemoted {
+			again += fmt.Sprintf(", with --voter: %s has no vote any more", r.oldID)
 		}
-		if late = r.late(c.Duration("timeout"), err, again); ctx.Err() != nil {
+		if late = r.timeoutError(c.Duration("timeout"), err, again); ctx.Err() != nil {
 			return late
 		}
-		if !passes(err) {
-			return needsRole(hinted{err, "what was done so far stays; once the reason is gone, " + again}, "superuser")
+		if !isTransient(err) {
+			return withRoleHint(hintedError{err, "what was done so far stays; once the reason is gone, " + again}, "superuser")
 		}
 		select {
 		case <-ctx.Done():
@@ -101,34 +101,34 @@ func replaceMember(c *cli.Context, dial dialer) error {
 		case <-time.After(300 * time.Millisecond): // then read the members again
 		}
 	}
-	return show(c, map[string]any{"removed": r.old, "member": r.id, "voter": r.vote, "done": true}, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "%s has taken the place of %s; stop %s if it runs; its audit log is worth keeping\n", r.id, r.old, r.old)
+	return printResult(c, map[string]any{"removed": r.oldID, "member": r.newID, "voter": r.wantVoter, "done": true}, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s has taken the place of %s; stop %s if it runs; its audit log is worth keeping\n", r.newID, r.oldID, r.oldID)
 	})
 }
 
-// replacement describes the goal of a replacement.
-type replacement struct {
-	old, id, address string
-	vote             bool // the new peer gets a vote; valid once known is set
-	known            bool // vote is decided; until then, the new peer inherits the vote of the old one
-	demoted          bool // this run has taken the old peer's vote
+// memberReplacement describes the goal of a replacement.
+type memberReplacement struct {
+	oldID, newID, address string
+	wantVoter             bool // the new peer gets a vote; valid once known is set
+	voterDecided          bool // vote is decided; until then, the new peer inherits the vote of the old one
+	oldDemoted            bool // this run has taken the old peer's vote
 }
 
-// late returns the error for a replacement that ran out of time because of err.
-func (r replacement) late(timeout time.Duration, err error, again string) error {
-	if errors.Is(err, errNotUp) && !r.demoted {
-		return hinted{secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged", r.id, r.address, timeout, r.old),
-			fmt.Sprintf("start %s with --join, then %s", r.id, again)}
+// timeoutError returns the error for a replacement that ran out of time because of err.
+func (r memberReplacement) timeoutError(timeout time.Duration, err error, again string) error {
+	if errors.Is(err, errNewPeerUnreachable) && !r.oldDemoted {
+		return hintedError{secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged", r.newID, r.address, timeout, r.oldID),
+			fmt.Sprintf("start %s with --join, then %s", r.newID, again)}
 	}
-	return hinted{err, "what was done so far stays; see 'spikectl status', then " + again}
+	return hintedError{err, "what was done so far stays; see 'spikectl status', then " + again}
 }
 
 type replaceStep struct {
-	says string
-	do   func(context.Context) error // nil: the replacement is complete
+	message string
+	do      func(context.Context) error // nil: the replacement is complete
 }
 
-// next returns the next step for the current members.
+// nextStep returns the next step for the current members.
 //
 // A learner counts in no majority, so nothing is at risk until it is promoted. If the old peer
 // answers, the cluster briefly has one voter more, and all of them answer.
@@ -136,7 +136,7 @@ type replaceStep struct {
 // If the old peer does not answer, it loses its vote first. Otherwise the number of voters
 // would be even, with one of them down. The loss of the new peer alone could then cost the
 // majority.
-func (r *replacement) next(ctx context.Context, cl *client.Client) (replaceStep, error) {
+func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (replaceStep, error) {
 	status, err := cl.Status(ctx)
 	if err != nil {
 		return replaceStep{}, err
@@ -144,58 +144,58 @@ func (r *replacement) next(ctx context.Context, cl *client.Client) (replaceStep,
 	var old, id *types.PeerStatus
 	for i, p := range status.Peers {
 		switch p.ID {
-		case r.old:
+		case r.oldID:
 			old = &status.Peers[i]
-		case r.id:
+		case r.newID:
 			id = &status.Peers[i]
 		}
 	}
-	if !r.known && old != nil {
-		r.vote, r.known = old.Voter || id != nil && id.Voter, true
-	} else if !r.known && id != nil { // the old peer is removed last, so it is already gone
-		r.vote, r.known = id.Voter, true
+	if !r.voterDecided && old != nil {
+		r.wantVoter, r.voterDecided = old.Voter || id != nil && id.Voter, true
+	} else if !r.voterDecided && id != nil { // the old peer is removed last, so it is already gone
+		r.wantVoter, r.voterDecided = id.Voter, true
 	}
 	switch {
-	case old == nil && id != nil && (id.Voter || !r.vote):
+	case old == nil && id != nil && (id.Voter || !r.wantVoter):
 		return replaceStep{}, nil
 	case old == nil:
-		return replaceStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.old)
+		return replaceStep{}, secret.Errorf(secret.CodeNotFound, "the cluster has no member %s", r.oldID)
 	case id != nil && id.Address != r.address:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a member at %s, not at %s", r.id, id.Address, r.address)
-	case id != nil && id.Voter && !r.vote:
-		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already", r.id)
+		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a member at %s, not at %s", r.newID, id.Address, r.address)
+	case id != nil && id.Voter && !r.wantVoter:
+		return replaceStep{}, secret.Errorf(secret.CodeConflict, "%s is a voter already", r.newID)
 	case id == nil:
-		return replaceStep{r.id + " joins as a learner", func(ctx context.Context) error { return cl.AddMember(ctx, r.id, r.address) }}, nil
+		return replaceStep{r.newID + " joins as a learner", func(ctx context.Context) error { return cl.AddMember(ctx, r.newID, r.address) }}, nil
 	case !id.Reachable:
-		return replaceStep{"waiting for " + r.id + " to come up; start it with --join if it does not run", func(context.Context) error { return errNotUp }}, nil
-	case id.AppliedIndex+replaceLag < r.indexOf(status):
-		return replaceStep{fmt.Sprintf("waiting for %s to catch up", r.id), func(context.Context) error { return errNotYet }}, nil
-	case !id.Voter && r.vote && old.Voter && !old.Reachable:
-		return replaceStep{r.old + " does not answer: it loses its vote", func(ctx context.Context) error {
-			r.demoted = true
-			return cl.DemoteMember(ctx, r.old)
+		return replaceStep{"waiting for " + r.newID + " to come up; start it with --join if it does not run", func(context.Context) error { return errNewPeerUnreachable }}, nil
+	case id.AppliedIndex+maxReplacementLag < r.highestCommitIndex(status):
+		return replaceStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error { return errNewPeerLagging }}, nil
+	case !id.Voter && r.wantVoter && old.Voter && !old.Reachable:
+		return replaceStep{r.oldID + " does not answer: it loses its vote", func(ctx context.Context) error {
+			r.oldDemoted = true
+			return cl.DemoteMember(ctx, r.oldID)
 		}}, nil
-	case !id.Voter && r.vote:
-		return replaceStep{r.id + " gets a vote once it has caught up", func(ctx context.Context) error { return cl.PromoteMember(ctx, r.id) }}, nil
+	case !id.Voter && r.wantVoter:
+		return replaceStep{r.newID + " gets a vote once it has caught up", func(ctx context.Context) error { return cl.PromoteMember(ctx, r.newID) }}, nil
 	}
-	return replaceStep{r.old + " is removed", func(ctx context.Context) error { return r.remove(ctx, cl) }}, nil
+	return replaceStep{r.oldID + " is removed", func(ctx context.Context) error { return r.removeOld(ctx, cl) }}, nil
 }
 
-// replaceLag is the largest lag of the new peer, in commands, at which its promotion or the
+// maxReplacementLag is the largest lag of the new peer, in commands, at which its promotion or the
 // removal of the old peer is tried. The leader checks again.
-const replaceLag = 64
+const maxReplacementLag = 64
 
-func (r replacement) indexOf(status types.Status) (index uint64) {
+func (r memberReplacement) highestCommitIndex(status types.Status) (index uint64) {
 	for _, p := range status.Peers {
-		if p.Reachable && p.ID != r.id {
+		if p.Reachable && p.ID != r.newID {
 			index = max(index, p.CommitIndex)
 		}
 	}
 	return index
 }
 
-func (r replacement) remove(ctx context.Context, cl *client.Client) error {
-	err := cl.RemoveMember(ctx, r.old)
+func (r memberReplacement) removeOld(ctx context.Context, cl *client.Client) error {
+	err := cl.RemoveMember(ctx, r.oldID)
 	if secret.CodeOf(err) == secret.CodeNotFound { // already removed
 		return nil
 	}
@@ -203,6 +203,6 @@ func (r replacement) remove(ctx context.Context, cl *client.Client) error {
 }
 
 var (
-	errNotUp  = secret.Errorf(secret.CodeUnavailable, "the new peer is not up")
-	errNotYet = secret.Errorf(secret.CodeUnavailable, "the new peer has not caught up")
+	errNewPeerUnreachable = secret.Errorf(secret.CodeUnavailable, "the new peer is not up")
+	errNewPeerLagging     = secret.Errorf(secret.CodeUnavailable, "the new peer has not caught up")
 )

@@ -17,15 +17,15 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 	for _, x := range []struct {
 		what       string
 		old, id    bool // votes of the old and the new peer
-		plan       replacement
+		plan       memberReplacement
 		says       string
 		wantToVote bool
 	}{
-		{"a voter", true, false, replacement{}, "gets a vote", true},
-		{"a learner", false, false, replacement{}, "is removed", false},
-		{"a voter, by a learner", true, false, replacement{known: true}, "is removed", false},
-		{"a learner, by a voter", false, false, replacement{vote: true, known: true}, "gets a vote", true},
-		{"one that lost its vote to the new one", false, true, replacement{}, "is removed", true},
+		{"a voter", true, false, memberReplacement{}, "gets a vote", true},
+		{"a learner", false, false, memberReplacement{}, "is removed", false},
+		{"a voter, by a learner", true, false, memberReplacement{voterDecided: true}, "is removed", false},
+		{"a learner, by a voter", false, false, memberReplacement{wantVoter: true, voterDecided: true}, "gets a vote", true},
+		{"one that lost its vote to the new one", false, true, memberReplacement{}, "is removed", true},
 	} {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			json.NewEncoder(w).Encode(types.Status{Peers: []types.PeerStatus{
@@ -38,10 +38,10 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 		}
 		defer cl.Close()
 		r := x.plan
-		r.old, r.id, r.address = "old", "new", "b:1"
-		step, err := r.next(t.Context(), cl)
-		if err != nil || !strings.Contains(step.says, x.says) || r.vote != x.wantToVote {
-			t.Errorf("%s: %q, vote %t, %v", x.what, step.says, r.vote, err)
+		r.oldID, r.newID, r.address = "old", "new", "b:1"
+		step, err := r.nextStep(t.Context(), cl)
+		if err != nil || !strings.Contains(step.message, x.says) || r.wantVoter != x.wantToVote {
+			t.Errorf("%s: %q, vote %t, %v", x.what, step.message, r.wantVoter, err)
 		}
 	}
 }

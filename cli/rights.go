@@ -14,13 +14,13 @@ import (
 
 func whoamiCommand() *cli.Command {
 	return &cli.Command{Name: "whoami", Usage: "show which identity you have, and its role", Action: func(c *cli.Context) error {
-		if err := arguments(c, 0, 0); err != nil {
+		if err := checkArgCount(c, 0, 0); err != nil {
 			return err
 		}
 		if err := checkFormat(c); err != nil {
 			return err
 		}
-		source, err := ownIdentity(c)
+		source, err := openIdentity(c)
 		if err != nil {
 			return err
 		}
@@ -33,29 +33,29 @@ func whoamiCommand() *cli.Command {
 			Role    string    `json:"role,omitempty"`
 			Expires time.Time `json:"expires"`
 		}{id.String(), string(caller.Role), source.Expiry()}
-		return show(c, answer, func(w io.Writer) {
+		return printResult(c, answer, func(w io.Writer) {
 			role := "none: policies say what you may do"
 			if answer.Role != "" {
 				role = answer.Role
 			}
-			fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n", answer.ID, role, shortTime(answer.Expires))
+			fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n", answer.ID, role, formatTime(answer.Expires))
 		})
 	}}
 }
 
-func canCommand() *cli.Command {
+func canICommand() *cli.Command {
 	return &cli.Command{Name: "can-i", Usage: "tell whether you may do something: the exit status is 2 if not", ArgsUsage: "read|write|list|execute|super PATH",
 		Flags:  []cli.Flag{&cli.StringFlag{Name: "as", Usage: "ask for this SPIFFE `ID`, which takes the right to read policies"}},
-		Action: with(canI)}
+		Action: withClient(canI)}
 }
 
 func canI(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 2, 2); err != nil {
+	if err := checkArgCount(c, 2, 2); err != nil {
 		return err
 	}
 	verb, path := c.Args().Get(0), c.Args().Get(1)
 	if _, err := secret.ParsePermissions([]string{verb}); err != nil {
-		return usage("%q is not one of read, write, list, execute, super", verb)
+		return usageErrorf("%q is not one of read, write, list, execute, super", verb)
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -68,9 +68,9 @@ func canI(c *cli.Context, dial dialer) error {
 	at := slices.IndexFunc(answer.Rights, func(r types.Right) bool { return r.Permission == verb })
 	allowed, by := at >= 0, ""
 	if allowed {
-		by = answer.Rights[at].By
+		by = answer.Rights[at].GrantedBy
 	}
-	err = show(c, struct {
+	err = printResult(c, struct {
 		Allowed bool   `json:"allowed"`
 		By      string `json:"by,omitempty"`
 	}{allowed, by}, func(w io.Writer) {
@@ -84,7 +84,7 @@ func canI(c *cli.Context, dial dialer) error {
 		}
 	})
 	if err == nil && !allowed {
-		return exitStatus(ExitRemote)
+		return exitStatusError(ExitRemote)
 	}
 	return err
 }

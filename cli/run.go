@@ -32,26 +32,26 @@ Signals are passed on, and the exit status is that of the program.`,
 			&cli.StringSliceFlag{Name: "secret", Aliases: []string{"s"}, Usage: "`PATH` of a secret, or PREFIX=PATH"},
 			&cli.BoolFlag{Name: "files", Usage: "give the values as files in memory"},
 			&cli.StringFlag{Name: "on-change", Usage: "what to do when a secret changes: restart, or the `NAME` of a signal, such as HUP"},
-		}, Action: over(connectForever, runProgram)}
+		}, Action: withConnection(connectWithoutTimeout, runProgram)}
 }
 
 func runProgram(c *cli.Context, dial dialer) error {
 	if c.NArg() == 0 {
-		return usage("no program is named; write spikectl run --secret PATH -- COMMAND")
+		return usageErrorf("no program is named; write spikectl run --secret PATH -- COMMAND")
 	}
 	if _, err := exec.LookPath(c.Args().First()); err != nil {
-		return usage("%w", err)
+		return usageErrorf("%w", err)
 	}
-	program := launch.Program{Command: c.Args().Slice(), Terminal: term.IsTerminal(int(os.Stdin.Fd()))}
+	program := launch.Program{Command: c.Args().Slice(), HasTerminal: term.IsTerminal(int(os.Stdin.Fd()))}
 	onChange := c.String("on-change")
 	if onChange != "" && onChange != "restart" {
 		number := unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(onChange), "SIG"))
 		if number == 0 {
-			return usage("--on-change %q is neither restart nor a signal, such as HUP", onChange)
+			return usageErrorf("--on-change %q is neither restart nor a signal, such as HUP", onChange)
 		}
-		program.Signal = number
+		program.ReloadSignal = number
 	}
-	given, err := parseGiven(c)
+	given, err := parseInjectedSecrets(c)
 	if err != nil {
 		return err
 	}
@@ -59,10 +59,10 @@ func runProgram(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	given.client, given.patience = cl, c.Duration("timeout")
+	given.client, given.timeout = cl, c.Duration("timeout")
 	if c.Bool("files") {
-		if given.dir, err = memoryDirectory(); err != nil {
-			return local(err)
+		if given.dir, err = makeTmpfsDir(); err != nil {
+			return markLocal(err)
 		}
 		defer os.RemoveAll(given.dir)
 	}
@@ -81,51 +81,51 @@ func runProgram(c *cli.Context, dial dialer) error {
 	if changed != nil {
 		changes := make(chan []string)
 		if onChange != "" {
-			program.Changes = changes
+			program.EnvUpdates = changes
 		}
-		go given.follow(ctx, c, changed, changes)
+		go given.runReload(ctx, c, changed, changes)
 	}
 	status, err := program.Run()
 	if err != nil {
-		return local(err)
+		return markLocal(err)
 	}
 	if status != 0 {
-		return exitStatus(status)
+		return exitStatusError(status)
 	}
 	return nil
 }
 
-// given are the secrets that a program gets.
-type given struct {
-	client   *client.Client
-	patience time.Duration // for one read
-	paths    []string
-	prefixes []string          // of each path
-	dir      string            // of the files; empty: values go into the environment
-	last     map[string][]byte // values by the names that the program sees
+// injectedSecrets are the secrets that a program gets.
+type injectedSecrets struct {
+	client     *client.Client
+	timeout    time.Duration // for one read
+	paths      []string
+	prefixes   []string          // of each path
+	dir        string            // of the files; empty: values go into the environment
+	lastValues map[string][]byte // values by the names that the program sees
 }
 
-func parseGiven(c *cli.Context) (*given, error) {
-	g := &given{}
+func parseInjectedSecrets(c *cli.Context) (*injectedSecrets, error) {
+	g := &injectedSecrets{}
 	for _, s := range c.StringSlice("secret") {
 		prefix, path, ok := strings.Cut(s, "=")
 		if !ok {
 			prefix, path = "", s
 		}
 		if _, err := secret.ParsePath(path); err != nil {
-			return nil, usage("--secret %q: %w", s, err)
+			return nil, usageErrorf("--secret %q: %w", s, err)
 		}
 		g.paths, g.prefixes = append(g.paths, path), append(g.prefixes, prefix)
 	}
 	if len(g.paths) == 0 {
-		return nil, usage("no secret is named: --secret PATH")
+		return nil, usageErrorf("no secret is named: --secret PATH")
 	}
 	return g, nil
 }
 
 // read reads all secrets. It returns the environment, and whether anything differs from the last read.
-func (g *given) read(ctx context.Context) (environment []string, changed bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, g.patience)
+func (g *injectedSecrets) read(ctx context.Context) (environment []string, changed bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
 	all := map[string][]byte{}
 	for i, path := range g.paths {
@@ -136,53 +136,53 @@ func (g *given) read(ctx context.Context) (environment []string, changed bool, e
 		for key, value := range values {
 			name, content := g.prefixes[i]+key, value.Bytes()
 			if g.dir == "" {
-				if name = variable(name); bytes.IndexByte(content, 0) >= 0 {
-					return nil, false, usage("%s: the value of %q has a zero byte, which no environment can hold; use --files", path, key)
+				if name = envVarName(name); bytes.IndexByte(content, 0) >= 0 {
+					return nil, false, usageErrorf("%s: the value of %q has a zero byte, which no environment can hold; use --files", path, key)
 				}
 			}
 			if _, twice := all[name]; twice {
-				return nil, false, usage("two values would be called %s; write --secret PREFIX=PATH", name)
+				return nil, false, usageErrorf("two values would be called %s; write --secret PREFIX=PATH", name)
 			}
 			all[name] = content
 		}
 	}
-	changed = !maps.EqualFunc(all, g.last, bytes.Equal)
+	changed = !maps.EqualFunc(all, g.lastValues, bytes.Equal)
 	if g.dir != "" {
-		return []string{"SPIKE_FILES=" + g.dir}, changed, g.write(all)
+		return []string{"SPIKE_FILES=" + g.dir}, changed, g.writeFiles(all)
 	}
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		environment = append(environment, name+"="+string(all[name]))
 	}
-	g.last = all
+	g.lastValues = all
 	return environment, changed, nil
 }
 
-// write makes the files those of all.
-func (g *given) write(all map[string][]byte) error {
+// writeFiles makes the files those of all.
+func (g *injectedSecrets) writeFiles(all map[string][]byte) error {
 	for name, content := range all {
-		if had, ok := g.last[name]; ok && bytes.Equal(had, content) {
+		if had, ok := g.lastValues[name]; ok && bytes.Equal(had, content) {
 			continue
 		}
 		if err := checkFileName(name); err != nil {
 			return err
 		}
 		if err := replaceFile(g.dir, name, content); err != nil {
-			return local(err)
+			return markLocal(err)
 		}
 	}
-	for name := range g.last {
+	for name := range g.lastValues {
 		if _, ok := all[name]; !ok {
 			if err := os.Remove(g.dir + "/" + name); err != nil {
-				return local(err)
+				return markLocal(err)
 			}
 		}
 	}
-	g.last = all
+	g.lastValues = all
 	return nil
 }
 
 // watch returns a channel that receives when any of the secrets may have changed.
-func (g *given) watch(ctx context.Context) (<-chan struct{}, error) {
+func (g *injectedSecrets) watch(ctx context.Context) (<-chan struct{}, error) {
 	changed := make(chan struct{}, 1)
 	for _, path := range g.paths {
 		w, err := g.client.Watch(ctx, client.WatchOptions{Path: path})
@@ -192,14 +192,14 @@ func (g *given) watch(ctx context.Context) (<-chan struct{}, error) {
 		go func() {
 			for {
 				_, err := w.Next(ctx)
-				if secret.CodeOf(err) == secret.CodeForgotten { // anything may have changed since
+				if secret.CodeOf(err) == secret.CodeCompacted { // anything may have changed since
 					var anew *client.Watcher
 					if anew, err = g.client.Watch(ctx, client.WatchOptions{Path: path}); err == nil {
 						w = anew
 					}
 				}
 				if err != nil { // also a denial, which comes at once
-					if !wait.Sleep(ctx, tryAgain) {
+					if !wait.Sleep(ctx, secretRetryInterval) {
 						return
 					}
 					continue
@@ -214,12 +214,12 @@ func (g *given) watch(ctx context.Context) (<-chan struct{}, error) {
 	return changed, nil
 }
 
-// tryAgain is the time between attempts to watch or read a secret that is refused.
-const tryAgain = 5 * time.Second
+// secretRetryInterval is the time between attempts to watch or read a secret that is refused.
+const secretRetryInterval = 5 * time.Second
 
-// follow reads the secrets again after each change, and sends the new environment. While they cannot be
+// runReload reads the secrets again after each change, and sends the new environment. While they cannot be
 // read, the program keeps the values that it has.
-func (g *given) follow(ctx context.Context, c *cli.Context, changed <-chan struct{}, changes chan<- []string) {
+func (g *injectedSecrets) runReload(ctx context.Context, c *cli.Context, changed <-chan struct{}, changes chan<- []string) {
 	for {
 		select {
 		case <-changed:
@@ -231,7 +231,7 @@ func (g *given) follow(ctx context.Context, c *cli.Context, changed <-chan struc
 			fmt.Fprintf(c.App.ErrWriter, "the program keeps its values until the new ones can be read: %v\n", err)
 		}
 		for err != nil {
-			if !wait.Sleep(ctx, tryAgain) {
+			if !wait.Sleep(ctx, secretRetryInterval) {
 				return
 			}
 			environment, differs, err = g.read(ctx)
@@ -248,8 +248,8 @@ func (g *given) follow(ctx context.Context, c *cli.Context, changed <-chan struc
 	}
 }
 
-// variable returns the environment variable for a key: capital letters, digits and "_".
-func variable(key string) string {
+// envVarName returns the environment variable for a key: capital letters, digits and "_".
+func envVarName(key string) string {
 	return strings.Map(func(r rune) rune {
 		switch {
 		case r >= 'a' && r <= 'z':

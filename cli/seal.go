@@ -17,14 +17,14 @@ func sealCommand() *cli.Command {
 	return &cli.Command{Name: "seal", Usage: "have all peers drop their keys: nothing is served until 'unseal' (role superuser)",
 		Description: "When it returns, no peer answers from keys any more. A peer that is cut off cannot answer either, and drops its keys\nwhen it hears of it. Restarted peers stay sealed. Peers go on voting and replicating.\nMeanwhile no peer refills a Keeper that restarts: without recovery shares, restart none. The seal is refused when\nnothing would open the cluster again.",
 		Flags:       []cli.Flag{peerFlag("seal only this peer, restarts included"), forceFlag(), yesFlag()},
-		Action:      with(setSeal(true))}
+		Action:      withClient(sealAction(true))}
 }
 
 func unsealCommand() *cli.Command {
 	return &cli.Command{Name: "unseal", Usage: "let the peers have their keys again, from the Keepers (role superuser)",
 		Description: "Peers that were sealed alone, by --peer, stay sealed until --peer unseals them.",
 		Flags:       []cli.Flag{peerFlag("unseal only this peer, which was sealed by itself")},
-		Action:      with(setSeal(false))}
+		Action:      withClient(sealAction(false))}
 }
 
 // forceFlag returns the flag of commands that remove keys from peers.
@@ -32,8 +32,8 @@ func forceFlag() cli.Flag {
 	return &cli.BoolFlag{Name: "force", Usage: "although nothing may open the cluster again: all secrets can be lost permanently"}
 }
 
-// warnOfForce prints the risk of --force, even if no question is asked.
-func warnOfForce(c *cli.Context) {
+// printForceWarning prints the risk of --force, even if no question is asked.
+func printForceWarning(c *cli.Context) {
 	if c.Bool("force") {
 		fmt.Fprintln(c.App.ErrWriter, "WARNING: with --force nothing is checked. When too few Keepers have their shares and no recovery shares were written, all secrets and policies are lost permanently.")
 	}
@@ -43,33 +43,33 @@ func peerFlag(what string) cli.Flag {
 	return &cli.StringFlag{Name: "peer", Usage: "`ID`: " + what}
 }
 
-// sealPatience is the longest time to wait until all peers have followed the change.
-const sealPatience = 10 * time.Second
+// sealTimeout is the longest time to wait until all peers have followed the change.
+const sealTimeout = 10 * time.Second
 
-// sealed is the result of a change of the seal.
-type sealed struct {
+// sealResult is the result of a change of the seal.
+type sealResult struct {
 	Sealed bool     `json:"sealed"` // requested state
 	Peer   string   `json:"peer,omitempty"`
 	Done   []string `json:"done"`   // peers in the requested state
 	Others []string `json:"others"` // peers in another state, or without an answer
 }
 
-func setSeal(on bool) func(*cli.Context, dialer) error {
+func sealAction(on bool) func(*cli.Context, dialer) error {
 	return func(c *cli.Context, dial dialer) error {
-		if err := arguments(c, 0, 0); err != nil {
+		if err := checkArgCount(c, 0, 0); err != nil {
 			return err
 		}
 		peer := c.String("peer")
 		if c.IsSet("peer") && peer == "" {
-			return usage("--peer is empty; without it the whole cluster is meant")
+			return usageErrorf("--peer is empty; without it the whole cluster is meant")
 		}
 		if on {
 			question := "Seal the cluster? Nothing is served until 'spikectl operator unseal'"
 			if peer != "" {
 				question = fmt.Sprintf("Seal %s? It serves nothing until 'spikectl operator unseal --peer %s'", peer, peer)
 			}
-			warnOfForce(c)
-			if err := ask(c, question); err != nil {
+			printForceWarning(c)
+			if err := confirmAction(c, question); err != nil {
 				return err
 			}
 		}
@@ -85,19 +85,19 @@ func setSeal(on bool) func(*cli.Context, dialer) error {
 			change = cl.Seal
 		}
 		if err := change(ctx, peer); err != nil {
-			return needsRole(err, "superuser")
+			return withRoleHint(err, "superuser")
 		}
-		result := sealedPeers(ctx, cl, on, peer)
-		return show(c, result, func(io.Writer) { tellSealed(c.App.ErrWriter, result) })
+		result := awaitSealState(ctx, cl, on, peer)
+		return printResult(c, result, func(io.Writer) { printSealResult(c.App.ErrWriter, result) })
 	}
 }
 
-// sealedPeers waits until all affected peers are in the requested state, or until sealPatience
+// awaitSealState waits until all affected peers are in the requested state, or until sealTimeout
 // is over.
-func sealedPeers(ctx context.Context, cl *client.Client, on bool, peer string) sealed {
-	ctx, cancel := context.WithTimeout(ctx, sealPatience)
+func awaitSealState(ctx context.Context, cl *client.Client, on bool, peer string) sealResult {
+	ctx, cancel := context.WithTimeout(ctx, sealTimeout)
 	defer cancel()
-	result := sealed{Sealed: on, Peer: peer, Done: []string{}, Others: []string{}}
+	result := sealResult{Sealed: on, Peer: peer, Done: []string{}, Others: []string{}}
 	for {
 		status, err := cl.Status(ctx)
 		if err == nil {
@@ -123,7 +123,7 @@ func sealedPeers(ctx context.Context, cl *client.Client, on bool, peer string) s
 	}
 }
 
-func tellSealed(w io.Writer, r sealed) {
+func printSealResult(w io.Writer, r sealResult) {
 	slices.Sort(r.Done)
 	done, others := strings.Join(r.Done, ", "), strings.Join(r.Others, ", ")
 	switch {

@@ -38,23 +38,23 @@ The new version holds these keys and no others: 'secret patch' keeps those that
 are not named. On a terminal it asks before keys are dropped. A value that begins
 with @, or is -, comes from a file or from standard input.
 
-` + fromHelp,
+` + fromFlagHelp,
 			Flags:  []cli.Flag{fromFlag(), &cli.Uint64Flag{Name: "cas", DefaultText: "whatever it is", Usage: "only if this is the newest `VERSION` (0: there is none yet)"}, yes},
-			Action: with(putSecret)},
+			Action: withClient(putSecret)},
 		{Name: "patch", Usage: "change some keys of a secret, and keep the others", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
 			Description: "Values are written as for 'put'. What others change meanwhile is kept, too. It takes the right to read the secret.",
 			Flags:       []cli.Flag{fromFlag()},
-			Action:      with(patchSecret)},
+			Action:      withClient(patchSecret)},
 		{Name: "get", Usage: "read a secret, or one key of it", ArgsUsage: "PATH [KEY]",
 			Description: "One key's value is written byte for byte to a file or a pipe. On a terminal, a newline follows it.",
-			Flags:       append(toFlags(), &cli.Uint64Flag{Name: "version", Aliases: []string{"v"}, DefaultText: "the current one", Usage: "`NUMBER` of the version"}),
-			Action:      with(getSecret)},
+			Flags:       append(exportFlags(), &cli.Uint64Flag{Name: "version", Aliases: []string{"v"}, DefaultText: "the current one", Usage: "`NUMBER` of the version"}),
+			Action:      withClient(getSecret)},
 		{Name: "list", Usage: "list paths", ArgsUsage: "[PREFIX]",
 			Description: "With --folders, 'list PREFIX/' shows one level, like a directory.",
 			Flags:       []cli.Flag{&cli.BoolFlag{Name: "folders", Usage: "one level only: what lies deeper is shown as a folder, with a slash at its end"}},
-			Action:      with(listSecrets)},
-		{Name: "metadata", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: with(secretMetadata), Subcommands: []*cli.Command{
-			{Name: "get", Usage: "the same", ArgsUsage: "PATH", Action: with(secretMetadata)}, // SPIKE's form
+			Action:      withClient(listSecrets)},
+		{Name: "metadata", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata), Subcommands: []*cli.Command{
+			{Name: "get", Usage: "the same", ArgsUsage: "PATH", Action: withClient(showSecretMetadata)}, // SPIKE's form
 			{Name: "set", Usage: "change the settings or the custom metadata of a secret", ArgsUsage: "PATH [KEY=VALUE...]",
 				Description: "KEY=VALUE is metadata of your own, such as owner=team-a. The secret need not have a value yet.\nWho may read the secret, can read all of it.",
 				Flags: []cli.Flag{
@@ -62,23 +62,23 @@ with @, or is -, comes from a file or from standard input.
 					&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: as the cluster's settings say)"},
 					&cli.BoolFlag{Name: "cas-required", Usage: "refuse a 'put' without --cas; --cas-required=false allows it again"},
 					&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written or undeleted from now on after this `DURATION`, such as 720h (0: never)"}},
-				Action: with(setMetadata)}}},
+				Action: withClient(setMetadata)}}},
 		{Name: "delete", Usage: "delete versions so that they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
 			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo be rid of a secret, purge it.",
-			Action:      with(changeVersions("deleted", (*client.Client).Delete))},
+			Action:      withClient(changeVersionsAction("deleted", (*client.Client).Delete))},
 		{Name: "undelete", Usage: "make deleted versions readable again", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
-			Action: with(changeVersions("undeleted", (*client.Client).Undelete))},
+			Action: withClient(changeVersionsAction("undeleted", (*client.Client).Undelete))},
 		{Name: "destroy", Usage: "remove the contents of versions permanently", ArgsUsage: "PATH", Flags: []cli.Flag{versions("0 is the newest one"), yes},
-			Action: with(destroyVersions)},
+			Action: withClient(destroyVersions)},
 		{Name: "purge", Usage: "remove a secret with all its versions and metadata", ArgsUsage: "PATH", Flags: []cli.Flag{yes},
-			Action: with(purgeSecret)},
+			Action: withClient(purgeSecret)},
 		transactCommand(),
 		watchCommand(),
 	}}
 }
 
 func putSecret(c *cli.Context, dial dialer) error {
-	values, err := givenValues(c)
+	values, err := valuesFromArgs(c)
 	if err != nil {
 		return err
 	}
@@ -91,8 +91,8 @@ func putSecret(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	if onTerminal(c) && !c.Bool("yes") {
-		if expect, err = askToDrop(ctx, c, cl, values, expect); err != nil {
+	if isStdinTerminal(c) && !c.Bool("yes") {
+		if expect, err = confirmDroppedKeys(ctx, c, cl, values, expect); err != nil {
 			return err
 		}
 	}
@@ -100,18 +100,18 @@ func putSecret(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return showWritten(c, answer)
+	return printWriteResult(c, answer)
 }
 
-func showWritten(c *cli.Context, answer types.ChangeAnswer) error {
-	return show(c, answer, func(io.Writer) {
+func printWriteResult(c *cli.Context, answer types.ChangeResponse) error {
+	return printResult(c, answer, func(io.Writer) {
 		fmt.Fprintf(c.App.ErrWriter, "written: %s, version %d\n", c.Args().First(), answer.Version)
 	})
 }
 
-// askToDrop asks the user if the new version would lack keys of the current one. After a yes,
+// confirmDroppedKeys asks the user if the new version would lack keys of the current one. After a yes,
 // that version must still be the current one. A user who may not read the secret is not asked.
-func askToDrop(ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values, expect *secret.Version) (*secret.Version, error) {
+func confirmDroppedKeys(ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values, expect *secret.Version) (*secret.Version, error) {
 	now, answer, err := cl.Get(ctx, c.Args().First(), 0)
 	if code := secret.CodeOf(err); code == secret.CodeNotFound || code == secret.CodeDenied {
 		return expect, nil
@@ -132,13 +132,13 @@ func askToDrop(ctx context.Context, c *cli.Context, cl *client.Client, values se
 	if expect == nil {
 		expect = &answer.Version
 	}
-	return expect, ask(c, fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps what is not named", strings.Join(dropped, ", "), c.Args().First()))
+	return expect, confirmAction(c, fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps what is not named", strings.Join(dropped, ", "), c.Args().First()))
 }
 
 // patchSecret reads a secret, changes some keys and writes it. If another writer was faster, it
 // starts again.
 func patchSecret(c *cli.Context, dial dialer) error {
-	changes, err := givenValues(c)
+	changes, err := valuesFromArgs(c)
 	if err != nil {
 		return err
 	}
@@ -149,7 +149,7 @@ func patchSecret(c *cli.Context, dial dialer) error {
 	for {
 		values, read, err := cl.GetValues(ctx, c.Args().First(), 0)
 		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Code == secret.CodeNotFound && e.Reason != secret.ReasonDeleted {
-			return hinted{err, "'spikectl secret put PATH KEY=VALUE' writes a new secret"}
+			return hintedError{err, "'spikectl secret put PATH KEY=VALUE' writes a new secret"}
 		}
 		if err != nil {
 			return err
@@ -162,12 +162,12 @@ func patchSecret(c *cli.Context, dial dialer) error {
 		if err != nil {
 			return err
 		}
-		return showWritten(c, answer)
+		return printWriteResult(c, answer)
 	}
 }
 
-// maxValueFile is the largest value from a file or from standard input.
-const maxValueFile = 2 << 20
+// maxValueFileSize is the largest value from a file or from standard input.
+const maxValueFileSize = 2 << 20
 
 // readValues reads the values of a command line. A file or standard input is text if it is valid
 // UTF-8, and bytes otherwise.
@@ -179,20 +179,20 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		key, isJSON := strings.CutSuffix(key, ":")
 		if !ok || key == "" {
 			// Do not print the argument: it may be a secret typed in the wrong place.
-			return nil, usage("each value is written KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
+			return nil, usageErrorf("each value is written KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
 		}
 		if _, twice := values[key]; twice {
-			return nil, usage("the key %q is given twice", key)
+			return nil, usageErrorf("the key %q is given twice", key)
 		}
 		switch {
 		case text == "-":
 			if stdinUsed {
-				return nil, usage("only one key can be read from standard input")
+				return nil, usageErrorf("only one key can be read from standard input")
 			}
 			stdinUsed = true
-			read, err := readBounded(stdin)
+			read, err := readLimited(stdin)
 			if err != nil {
-				return nil, usage("standard input: %w", err)
+				return nil, usageErrorf("standard input: %w", err)
 			}
 			if text = read; utf8.ValidString(read) {
 				text = strings.TrimSuffix(read, "\n")
@@ -200,12 +200,12 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		case strings.HasPrefix(text, "@"):
 			file, err := os.Open(text[1:])
 			if err != nil {
-				return nil, usage("value of %q: %w", key, err)
+				return nil, usageErrorf("value of %q: %w", key, err)
 			}
-			read, err := readBounded(file)
+			read, err := readLimited(file)
 			file.Close()
 			if err != nil {
-				return nil, usage("value of %q: %w", key, err)
+				return nil, usageErrorf("value of %q: %w", key, err)
 			}
 			text = read
 		}
@@ -213,7 +213,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		if isJSON {
 			value, err := secret.JSON([]byte(text))
 			if err != nil {
-				return nil, local(usage("value of %q: %w", key, err))
+				return nil, markLocal(usageErrorf("value of %q: %w", key, err))
 			}
 			values[key] = value
 		}
@@ -221,10 +221,10 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 	return values, nil
 }
 
-func readBounded(r io.Reader) (string, error) {
-	b, err := io.ReadAll(io.LimitReader(r, maxValueFile+1))
-	if err == nil && len(b) > maxValueFile {
-		err = fmt.Errorf("more than %s", bytesText(maxValueFile))
+func readLimited(r io.Reader) (string, error) {
+	b, err := io.ReadAll(io.LimitReader(r, maxValueFileSize+1))
+	if err == nil && len(b) > maxValueFileSize {
+		err = fmt.Errorf("more than %s", formatBytes(maxValueFileSize))
 	}
 	return string(b), err
 }
@@ -234,7 +234,7 @@ func getSecret(c *cli.Context, dial dialer) error {
 	if c.IsSet("as") || c.IsSet("to") {
 		most = 1
 	}
-	if err := arguments(c, 1, most); err != nil {
+	if err := checkArgCount(c, 1, most); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -246,10 +246,10 @@ func getSecret(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if c.IsSet("to") {
-		return writeDirectory(c, c.String("to"), values)
+		return writeSecretToDir(c, c.String("to"), values)
 	}
 	if c.IsSet("as") {
-		return printFile(c, values)
+		return printSecretAsFile(c, values)
 	}
 	if c.NArg() == 2 {
 		value, ok := values[c.Args().Get(1)]
@@ -259,9 +259,9 @@ func getSecret(c *cli.Context, dial dialer) error {
 		if c.String("format") == "table" {
 			return printValue(c.App.Writer, value)
 		}
-		return show(c, value.JSON(), nil)
+		return printResult(c, value.JSON(), nil)
 	}
-	return show(c, answer, func(w io.Writer) {
+	return printResult(c, answer, func(w io.Writer) {
 		keys := make([]string, 0, len(values))
 		for key := range values {
 			keys = append(keys, key)
@@ -270,7 +270,7 @@ func getSecret(c *cli.Context, dial dialer) error {
 		for _, key := range keys {
 			shown := values[key].Text()
 			if values[key].IsBinary() {
-				shown = fmt.Sprintf("(binary, %s)", bytesText(uint64(len(values[key].Bytes()))))
+				shown = fmt.Sprintf("(binary, %s)", formatBytes(uint64(len(values[key].Bytes()))))
 			}
 			fmt.Fprintf(w, "%s: %s\n", key, shown)
 		}
@@ -285,7 +285,7 @@ func printValue(w io.Writer, value secret.Value) error {
 		return err
 	}
 	if value.IsBinary() {
-		return hinted{errors.New("the value is binary, and would garble the terminal"), "send the output of 'spikectl secret get PATH KEY' to a file"}
+		return hintedError{errors.New("the value is binary, and would garble the terminal"), "send the output of 'spikectl secret get PATH KEY' to a file"}
 	}
 	_, err := fmt.Fprintln(w, strings.TrimSuffix(value.Text(), "\n"))
 	return err
@@ -302,7 +302,7 @@ func deletedHint(readable []secret.Version) string {
 }
 
 func listSecrets(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 1); err != nil {
+	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -310,7 +310,7 @@ func listSecrets(c *cli.Context, dial dialer) error {
 		return err
 	}
 	request := types.ListRequest{Prefix: c.Args().First(), Folders: c.Bool("folders"), Limit: 10_000}
-	all, printed := types.ListAnswer{Keys: []string{}}, 0
+	all, printed := types.ListResponse{Keys: []string{}}, 0
 	for page, err := range cl.Pages(ctx, request) {
 		if err != nil {
 			return err
@@ -325,19 +325,19 @@ func listSecrets(c *cli.Context, dial dialer) error {
 		printed += len(page.Keys)
 		for _, key := range page.Keys {
 			if _, err := fmt.Fprintln(c.App.Writer, key); err != nil {
-				return local(err)
+				return markLocal(err)
 			}
 		}
 	}
-	return show(c, all, func(io.Writer) {
+	return printResult(c, all, func(io.Writer) {
 		if printed == 0 {
 			fmt.Fprintln(c.App.ErrWriter, "no secrets")
 		}
 	})
 }
 
-func secretMetadata(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+func showSecretMetadata(c *cli.Context, dial dialer) error {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -348,9 +348,9 @@ func secretMetadata(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(w io.Writer) {
+	return printResult(c, answer, func(w io.Writer) {
 		fmt.Fprintf(w, "newest version:  %d\nkept versions:   %d\ncreated:         %s\nupdated:         %s\n",
-			answer.CurrentVersion, answer.MaxVersions, shortTime(answer.Created), shortTime(answer.Updated))
+			answer.CurrentVersion, answer.MaxVersions, formatTime(answer.Created), formatTime(answer.Updated))
 		if answer.CASRequired {
 			fmt.Fprintln(w, "cas required:    yes")
 		}
@@ -370,25 +370,25 @@ func secretMetadata(c *cli.Context, dial dialer) error {
 			if v.Destroyed {
 				state = "destroyed"
 			} else if v.Deleted != nil {
-				state = "deleted " + shortTime(*v.Deleted)
+				state = "deleted " + formatTime(*v.Deleted)
 			} else if v.Expires != nil {
-				state = "live until " + shortTime(*v.Expires)
+				state = "live until " + formatTime(*v.Expires)
 			}
-			rows = append(rows, []string{strconv.Itoa(int(v.Version)), shortTime(v.Created), state})
+			rows = append(rows, []string{strconv.Itoa(int(v.Version)), formatTime(v.Created), state})
 		}
-		table(w, rows...)
+		printTable(w, rows...)
 	})
 }
 
 func setMetadata(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, -1); err != nil {
+	if err := checkArgCount(c, 1, -1); err != nil {
 		return err
 	}
 	q := types.MetadataRequest{Path: c.Args().First(), Custom: map[string]*string{}}
 	for _, pair := range c.Args().Tail() {
 		key, value, ok := strings.Cut(pair, "=")
 		if !ok || key == "" {
-			return usage("metadata is written KEY=VALUE")
+			return usageErrorf("metadata is written KEY=VALUE")
 		}
 		q.Custom[key] = &value
 	}
@@ -405,13 +405,13 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	}
 	if c.IsSet("delete-after") {
 		if d := c.Duration("delete-after"); d < 0 || d%time.Second != 0 {
-			return usage("--delete-after is a number of whole seconds, like 720h or 90s; 0 means never")
+			return usageErrorf("--delete-after is a number of whole seconds, like 720h or 90s; 0 means never")
 		}
 		seconds := uint64(c.Duration("delete-after") / time.Second)
 		q.DeleteAfterSeconds = &seconds
 	}
 	if len(q.Custom) == 0 && q.MaxVersions == nil && q.CASRequired == nil && q.DeleteAfterSeconds == nil {
-		return usage("say what to change: KEY=VALUE, or a flag")
+		return usageErrorf("say what to change: KEY=VALUE, or a flag")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -421,12 +421,12 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "metadata changed: %s\n", q.Path) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "metadata changed: %s\n", q.Path) })
 }
 
-func changeVersions(done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeAnswer, error)) action {
+func changeVersionsAction(done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error)) clientAction {
 	return func(c *cli.Context, dial dialer) error {
-		if err := arguments(c, 1, 1); err != nil {
+		if err := checkArgCount(c, 1, 1); err != nil {
 			return err
 		}
 		versions, err := parseVersions(c.String("versions"))
@@ -439,12 +439,12 @@ func changeVersions(done string, change func(*client.Client, context.Context, st
 		}
 		answer, err := change(cl, ctx, c.Args().First(), versions...)
 		if secret.CodeOf(err) == secret.CodeNotFound && done == "undeleted" {
-			return hinted{err, "'spikectl secret metadata PATH' shows which versions are deleted; name them with --versions"}
+			return hintedError{err, "'spikectl secret metadata PATH' shows which versions are deleted; name them with --versions"}
 		}
 		if err != nil {
 			return err
 		}
-		return show(c, answer, func(io.Writer) {
+		return printResult(c, answer, func(io.Writer) {
 			if len(answer.Versions) == 0 {
 				fmt.Fprintf(c.App.ErrWriter, "nothing to do: none of these versions of %s could be %s\n", c.Args().First(), done)
 				return
@@ -455,26 +455,26 @@ func changeVersions(done string, change func(*client.Client, context.Context, st
 }
 
 func destroyVersions(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	if _, err := parseVersions(c.String("versions")); err != nil {
 		return err
 	}
 	if c.String("versions") == "" {
-		return usage("name the versions to destroy with --versions")
+		return usageErrorf("name the versions to destroy with --versions")
 	}
-	if err := confirm(c, fmt.Sprintf("Destroy versions %s of %s?", c.String("versions"), c.Args().First())); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Destroy versions %s of %s?", c.String("versions"), c.Args().First())); err != nil {
 		return err
 	}
-	return changeVersions("destroyed", (*client.Client).Destroy)(c, dial)
+	return changeVersionsAction("destroyed", (*client.Client).Destroy)(c, dial)
 }
 
 func purgeSecret(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
-	if err := confirm(c, fmt.Sprintf("Remove %s with all its versions?", c.Args().First())); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Remove %s with all its versions?", c.Args().First())); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -485,7 +485,7 @@ func purgeSecret(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "purged: %s\n", c.Args().First()) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "purged: %s\n", c.Args().First()) })
 }
 
 func parseVersions(list string) ([]secret.Version, error) {
@@ -496,7 +496,7 @@ func parseVersions(list string) ([]secret.Version, error) {
 	for _, item := range strings.Split(list, ",") {
 		n, err := strconv.ParseUint(strings.TrimSpace(item), 10, 62)
 		if err != nil {
-			return nil, usage("%q is not a version number", item)
+			return nil, usageErrorf("%q is not a version number", item)
 		}
 		versions = append(versions, secret.Version(n))
 	}

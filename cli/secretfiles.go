@@ -14,7 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-const fromHelp = `--from FILE takes all values of a file:
+const fromFlagHelp = `--from FILE takes all values of a file:
   *.yaml, *.json, -   the manifest of a Secret of Kubernetes; or a configuration
   *.properties, .env  a configuration, such as Spring's application.properties
 Nested names of YAML become one key, as in Spring: spring.datasource.password.`
@@ -23,7 +23,7 @@ func fromFlag() cli.Flag {
 	return &cli.StringFlag{Name: "from", Usage: "`FILE` with the values: a Secret of Kubernetes, YAML, JSON, properties or .env; - is standard input"}
 }
 
-func toFlags() []cli.Flag {
+func exportFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{Name: "as", Usage: "print it as a file of this `FORMAT`: kubernetes, properties, yaml, env or json"},
 		&cli.StringFlag{Name: "name", DefaultText: "the end of the path", Usage: "`NAME` of the Secret in Kubernetes, with --as kubernetes"},
@@ -31,36 +31,36 @@ func toFlags() []cli.Flag {
 	}
 }
 
-// givenValues returns the values of the file --from and of the arguments after the path.
-func givenValues(c *cli.Context) (secret.Values, error) {
+// valuesFromArgs returns the values of the file --from and of the arguments after the path.
+func valuesFromArgs(c *cli.Context) (secret.Values, error) {
 	from, stdin := c.String("from"), c.App.Reader
 	if from == "" {
-		if err := arguments(c, 2, -1); err != nil {
+		if err := checkArgCount(c, 2, -1); err != nil {
 			return nil, err
 		}
 		return readValues(c.Args().Tail(), stdin)
 	}
-	if err := arguments(c, 1, -1); err != nil {
+	if err := checkArgCount(c, 1, -1); err != nil {
 		return nil, err
 	}
 	file := io.NopCloser(stdin)
 	if from == "-" {
-		stdin = usedUp{}
+		stdin = consumedStdin{}
 	} else {
 		opened, err := os.Open(from)
 		if err != nil {
-			return nil, usage("%w", err)
+			return nil, usageErrorf("%w", err)
 		}
 		file = opened
 	}
 	defer file.Close()
-	content, err := readBounded(file)
+	content, err := readLimited(file)
 	if err != nil {
-		return nil, usage("%s: %w", from, err)
+		return nil, usageErrorf("%s: %w", from, err)
 	}
 	values, err := secretfile.Parse(from, []byte(content))
 	if err != nil {
-		return nil, local(usage("%s: %w", from, err))
+		return nil, markLocal(usageErrorf("%s: %w", from, err))
 	}
 	more, err := readValues(c.Args().Tail(), stdin)
 	if err != nil {
@@ -68,58 +68,58 @@ func givenValues(c *cli.Context) (secret.Values, error) {
 	}
 	for key, value := range more {
 		if _, twice := values[key]; twice {
-			return nil, usage("the key %q is given in %s, too", key, from)
+			return nil, usageErrorf("the key %q is given in %s, too", key, from)
 		}
 		values[key] = value
 	}
 	if len(values) == 0 {
-		return nil, usage("%s has no values", from)
+		return nil, usageErrorf("%s has no values", from)
 	}
 	return values, nil
 }
 
-// usedUp is a standard input that was already read.
-type usedUp struct{}
+// consumedStdin is a standard input that was already read.
+type consumedStdin struct{}
 
-func (usedUp) Read([]byte) (int, error) { return 0, errors.New("--from - has read it") }
+func (consumedStdin) Read([]byte) (int, error) { return 0, errors.New("--from - has read it") }
 
-// printFile prints a secret in the format --as.
-func printFile(c *cli.Context, values secret.Values) error {
+// printSecretAsFile prints a secret in the format --as.
+func printSecretAsFile(c *cli.Context, values secret.Values) error {
 	write, ok := map[string]func(secret.Values) ([]byte, error){
 		"kubernetes": func(values secret.Values) ([]byte, error) {
 			name := c.String("name")
 			if name == "" {
 				name = path.Base(c.Args().First())
 			}
-			return secretfile.Kubernetes(name, values)
+			return secretfile.EncodeKubernetes(name, values)
 		},
-		"properties": secretfile.Properties, "yaml": secretfile.YAML, "env": secretfile.Env, "json": secretfile.JSON,
+		"properties": secretfile.EncodeProperties, "yaml": secretfile.EncodeYAML, "env": secretfile.EncodeEnv, "json": secretfile.EncodeJSON,
 	}[c.String("as")]
 	if !ok {
-		return usage("--as %q is not one of kubernetes, properties, yaml, env, json", c.String("as"))
+		return usageErrorf("--as %q is not one of kubernetes, properties, yaml, env, json", c.String("as"))
 	}
 	file, err := write(values)
 	if err != nil {
-		return hinted{usage("%w", err), "'spikectl secret get PATH --to DIRECTORY' writes each value into a file of its own; --name names a Secret of Kubernetes"}
+		return hintedError{usageErrorf("%w", err), "'spikectl secret get PATH --to DIRECTORY' writes each value into a file of its own; --name names a Secret of Kubernetes"}
 	}
 	_, err = c.App.Writer.Write(file)
 	return err
 }
 
-// writeDirectory writes each value into a file with the name of its key. A program that reads such a
+// writeSecretToDir writes each value into a file with the name of its key. A program that reads such a
 // file while it is replaced sees the old value or the new one.
-func writeDirectory(c *cli.Context, dir string, values secret.Values) error {
+func writeSecretToDir(c *cli.Context, dir string, values secret.Values) error {
 	for key := range values {
 		if err := checkFileName(key); err != nil {
 			return err
 		}
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return usage("%w", err)
+		return usageErrorf("%w", err)
 	}
 	for key, value := range values {
 		if err := replaceFile(dir, key, value.Bytes()); err != nil {
-			return usage("%w", err)
+			return usageErrorf("%w", err)
 		}
 	}
 	fmt.Fprintf(c.App.ErrWriter, "written: %d files in %s\n", len(values), dir)
@@ -128,7 +128,7 @@ func writeDirectory(c *cli.Context, dir string, values secret.Values) error {
 
 func checkFileName(key string) error {
 	if key == "." || !filepath.IsLocal(key) || filepath.Base(key) != key {
-		return usage("the key %q cannot be the name of a file", key)
+		return usageErrorf("the key %q cannot be the name of a file", key)
 	}
 	return nil
 }

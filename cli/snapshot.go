@@ -34,7 +34,7 @@ func snapshotCommand() *cli.Command {
 		incarnation,
 		&cli.StringFlag{Name: "at", Usage: "`INDEX|TIME` to go back to, the time as 2026-01-31T15:04:05Z (default: the newest)"},
 	)
-	restore := append(append(liveFlags(), archiveFlag(false)), reading[1:]...) // optional with --live
+	restore := append(append(liveRestoreFlags(), archiveFlag(false)), reading[1:]...) // optional with --live
 	restore = append(restore,
 		&cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` to make"},
 		&cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "audit `DIRECTORY` (default: audit in the data directory)"},
@@ -50,7 +50,7 @@ func snapshotCommand() *cli.Command {
 		&cli.IntFlag{Name: "monthly", Value: snapshot.DefaultRetention.Monthly, Usage: "`NUMBER` of months"},
 		&cli.BoolFlag{Name: "dry-run", Usage: "say what would be deleted, and delete nothing"},
 		yesFlag())
-	return &cli.Command{Name: "snapshot", Usage: "archives in a directory, bucket or file: list, show, verify, restore without a cluster; save, drill, schedule with one", Subcommands: append(careCommands(), []*cli.Command{
+	return &cli.Command{Name: "snapshot", Usage: "archives in a directory, bucket or file: list, show, verify, restore without a cluster; save, drill, schedule with one", Subcommands: append(snapshotMaintenanceCommands(), []*cli.Command{
 		{Name: "show", Usage: "say all that is known of a snapshot or segment, and where it stands; no keys are needed", ArgsUsage: "NAME|INDEX", Flags: append(archive[:2:2], incarnation), Action: showSnapshot},
 		{Name: "list", Usage: "list the snapshots, and how far the log goes on from each", Flags: archive, Action: listSnapshots},
 		{Name: "verify", Usage: "read everything: authentic, without a gap, each record decrypted", Flags: reading, Action: verifyArchive,
@@ -60,7 +60,7 @@ func snapshotCommand() *cli.Command {
 		{Name: "prune", Usage: "delete what the retention does not want, after verifying what stays", Flags: retention, Action: pruneArchive,
 			Description: "The newest snapshot, and the log after it, are verified first, all of it; nothing is deleted if that fails. What stays still leads to every\n" +
 				"index from its oldest snapshot on. Objects that the store's own retention keeps are counted, and stay."},
-		{Name: "restore", Usage: "make the first peer of a new cluster from an archive, or take a running cluster back (--live)", Flags: restore, Action: restoreCommand,
+		{Name: "restore", Usage: "make the first peer of a new cluster from an archive, or take a running cluster back (--live)", Flags: restore, Action: restoreAction,
 			Description: restoreDescription},
 	}...)}
 }
@@ -74,28 +74,28 @@ func shareFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringSliceFlag{Name: "share", Aliases: []string{"s"}, Usage: "`FILE` of a recovery share; as many as the share set needs"},
 		&cli.StringSliceFlag{Name: "identity", Aliases: []string{"i"}, Usage: "`FILE` of the private key that a share is encrypted to; may be repeated"},
-		passphraseFlag("one line for each share that is encrypted to one"),
+		passphraseFileFlag("one line for each share that is encrypted to one"),
 	}
 }
 
-// reading returns the archive and the cluster that the flags select.
-func reading(c *cli.Context) (r backup.Reading, err error) {
-	if err := errors.Join(checkFormat(c), arguments(c, 0, 0)); err != nil {
+// readOptionsFromArgs returns the archive and the cluster that the flags select.
+func readOptionsFromArgs(c *cli.Context) (r backup.ReadOptions, err error) {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return r, err
 	}
-	return readingOf(c, "cluster")
+	return readOptionsFromFlags(c, "cluster")
 }
 
-// readingOf is reading for a command that checks its arguments itself. flag is the name of the
+// readOptionsFromFlags is reading for a command that checks its arguments itself. flag is the name of the
 // flag with the cluster's id.
-func readingOf(c *cli.Context, flag string) (r backup.Reading, err error) {
+func readOptionsFromFlags(c *cli.Context, flag string) (r backup.ReadOptions, err error) {
 	if r.Archive, err = openArchive(c); err != nil {
-		return r, usage("%v", err)
+		return r, usageErrorf("%v", err)
 	}
 	if id := c.String(flag); id != "" {
 		b, err := hex.DecodeString(id)
 		if err != nil || len(b) != 16 {
-			return r, usage("--%s: %q is not the id of a cluster, 32 hexadecimal digits", flag, id)
+			return r, usageErrorf("--%s: %q is not the id of a cluster, 32 hexadecimal digits", flag, id)
 		}
 		r.Cluster = [16]byte(b)
 	}
@@ -107,7 +107,7 @@ func readingOf(c *cli.Context, flag string) (r backup.Reading, err error) {
 func openArchive(c *cli.Context) (*snapshot.Archive, error) {
 	name := c.String("archive")
 	if strings.Contains(name, "://") || !strings.HasSuffix(name, ".tar") {
-		return backup.Open(c.Context, name, "")
+		return backup.OpenArchive(c.Context, name, "")
 	}
 	file, err := snapshot.OpenTar(name)
 	if err != nil {
@@ -128,31 +128,31 @@ type snapshotRow struct {
 }
 
 func listSnapshots(c *cli.Context) error {
-	r, err := reading(c)
+	r, err := readOptionsFromArgs(c)
 	if err != nil {
 		return err
 	}
 	list, err := r.Archive.List(c.Context, r.Cluster)
 	if err != nil {
-		return remote(err)
+		return markRemote(err)
 	}
 	rows := []snapshotRow{}
 	for _, i := range list {
-		if i.Kind == snapshot.Snapshot {
-			rows = append(rows, snapshotRow{hex.EncodeToString(i.Cluster[:]), i.Incarnation, i.Last, i.Modified, i.Size, snapshot.Through(list, i), i.Name})
+		if i.Kind == snapshot.KindSnapshot {
+			rows = append(rows, snapshotRow{hex.EncodeToString(i.Cluster[:]), i.Incarnation, i.Last, i.Modified, i.Size, snapshot.LastContiguousIndex(list, i), i.Name})
 		}
 	}
-	return show(c, rows, func(w io.Writer) {
+	return printResult(c, rows, func(w io.Writer) {
 		out := [][]string{{"CLUSTER", "INCARNATION", "INDEX", "LOG TO", "SIZE", "STORED"}}
 		for _, s := range rows {
-			out = append(out, []string{s.Cluster[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10), strconv.FormatUint(s.Through, 10), bytesText(uint64(s.Size)), shortTime(s.Modified)})
+			out = append(out, []string{s.Cluster[:8], strconv.FormatUint(s.Incarnation, 10), strconv.FormatUint(s.Index, 10), strconv.FormatUint(s.Through, 10), formatBytes(uint64(s.Size)), formatTime(s.Modified)})
 		}
-		table(w, out...)
+		printTable(w, out...)
 	})
 }
 
-// shares returns the decrypted recovery shares that the flags name.
-func shares(c *cli.Context) (list []types.RestoreRequest, err error) {
+// readSharesFromFlags returns the decrypted recovery shares that the flags name.
+func readSharesFromFlags(c *cli.Context) (list []types.SubmitShareRequest, err error) {
 	for _, name := range c.StringSlice("share") {
 		share, err := readShare(c, name)
 		if err != nil {
@@ -163,26 +163,26 @@ func shares(c *cli.Context) (list []types.RestoreRequest, err error) {
 	return list, nil
 }
 
-// fullReading is reading, together with the shares and the index of --at.
-func fullReading(c *cli.Context) (r backup.Reading, err error) {
-	if r, err = reading(c); err != nil {
+// readOptionsWithShares is reading, together with the shares and the index of --at.
+func readOptionsWithShares(c *cli.Context) (r backup.ReadOptions, err error) {
+	if r, err = readOptionsFromArgs(c); err != nil {
 		return r, err
 	}
-	if err := withShares(c, &r); err != nil {
+	if err := addSharesAndProgress(c, &r); err != nil {
 		return r, err
 	}
 	r.Incarnation = c.Uint64("incarnation")
-	r.Index, r.Time, err = atFlag(c)
+	r.Index, r.Time, err = parseAtFlag(c)
 	return r, err
 }
 
-// withShares adds the recovery shares, and a display of the progress.
-func withShares(c *cli.Context, r *backup.Reading) (err error) {
-	if r.Shares, err = shares(c); err != nil {
+// addSharesAndProgress adds the recovery shares, and a display of the progress.
+func addSharesAndProgress(c *cli.Context, r *backup.ReadOptions) (err error) {
+	if r.Shares, err = readSharesFromFlags(c); err != nil {
 		return err
 	}
 	if len(r.Shares) == 0 {
-		return usage("recovery shares open the archive: give enough of them with --share")
+		return usageErrorf("recovery shares open the archive: give enough of them with --share")
 	}
 	// Anybody who can add objects could make another cluster appear in the archive. The shares say which
 	// one is meant.
@@ -190,7 +190,9 @@ func withShares(c *cli.Context, r *backup.Reading) (err error) {
 		r.Cluster = [16]byte(id)
 	}
 	if isTerminal(c.App.ErrWriter) {
-		r.Progress = func(i snapshot.Item) { _ = control(c.App.ErrWriter, fmt.Sprintf("\r%s: read to %d ", i.Kind, i.Last)) }
+		r.Progress = func(i snapshot.ObjectInfo) {
+			_ = writeUnescaped(c.App.ErrWriter, fmt.Sprintf("\r%s: read to %d ", i.Kind, i.Last))
+		}
 	}
 	return nil
 }
@@ -217,79 +219,79 @@ type archiveReport struct {
 	Rehearsal bool `json:"rehearsal,omitempty"`
 }
 
-func archiveReportOf(r backup.Report) archiveReport {
+func newArchiveReport(r backup.Report) archiveReport {
 	return archiveReport{Cluster: hex.EncodeToString(r.Cluster[:]), Incarnation: r.Incarnation, Snapshot: r.Snapshot.Last, Made: r.Snapshot.Created, Peer: r.Snapshot.Peer,
-		Index: r.Index, Entries: r.Entries, Secrets: r.Secrets, Versions: r.Versions, Policies: r.Policies, DataHash: hex.EncodeToString(r.Data[:]),
-		Newest: r.Newest, Ignored: r.Ignored}
+		Index: r.Index, Entries: r.Entries, Secrets: r.Secrets, Versions: r.Versions, Policies: r.Policies, DataHash: hex.EncodeToString(r.DataHash[:]),
+		Newest: r.NewestObjectTime, Ignored: r.IgnoredObjects}
 }
 
 func (r archiveReport) print(w io.Writer) {
 	fmt.Fprintf(w, "cluster %s, incarnation %d: the state at index %d\n", r.Cluster, r.Incarnation, r.Index)
-	fmt.Fprintf(w, "  snapshot of index %d, made by %s at %s, and %s after it\n", r.Snapshot, r.Peer, shortTime(r.Made), countAs(r.Entries, "entry", "entries"))
-	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", count(r.Secrets, "secret"), count(r.Versions, "version"), countAs(r.Policies, "policy", "policies"))
+	fmt.Fprintf(w, "  snapshot of index %d, made by %s at %s, and %s after it\n", r.Snapshot, r.Peer, formatTime(r.Made), pluralizeAs(r.Entries, "entry", "entries"))
+	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(r.Secrets, "secret"), pluralize(r.Versions, "version"), pluralizeAs(r.Policies, "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", r.DataHash)
-	fmt.Fprintf(w, "  newest object %s old; if the cluster wrote later, the end of the archive is missing\n", ageText(r.Newest))
+	fmt.Fprintf(w, "  newest object %s old; if the cluster wrote later, the end of the archive is missing\n", formatAge(r.Newest))
 	if r.Ignored != "" {
 		fmt.Fprintf(w, "  ignored: %s. After a rekey, only the new shares open what was stored since\n", r.Ignored)
 	}
 }
 
-func ageText(t time.Time) string { return time.Since(t).Round(time.Second).String() }
+func formatAge(t time.Time) string { return time.Since(t).Round(time.Second).String() }
 
 func verifyArchive(c *cli.Context) error {
-	r, err := fullReading(c)
+	r, err := readOptionsWithShares(c)
 	if err != nil {
 		return err
 	}
 	report, err := backup.Verify(c.Context, r)
-	endProgress(c)
+	clearProgressLine(c)
 	if err != nil {
-		return remote(advised(err))
+		return markRemote(withArchiveHint(err))
 	}
-	document := archiveReportOf(report)
-	return show(c, document, func(w io.Writer) { document.print(w) })
+	document := newArchiveReport(report)
+	return printResult(c, document, func(w io.Writer) { document.print(w) })
 }
 
-func endProgress(c *cli.Context) {
+func clearProgressLine(c *cli.Context) {
 	if isTerminal(c.App.ErrWriter) {
-		_ = control(c.App.ErrWriter, "\r\x1b[K")
+		_ = writeUnescaped(c.App.ErrWriter, "\r\x1b[K")
 	}
 }
 
 func restoreArchive(c *cli.Context) error {
-	r, err := fullReading(c)
+	r, err := readOptionsWithShares(c)
 	if err != nil {
 		return err
 	}
 	dir := c.String("data-dir")
 	if _, err := os.Stat(filepath.Join(dir, "raft")); err == nil {
-		return usage("%s holds a peer's data already; a restore makes a new one", dir)
+		return usageErrorf("%s holds a peer's data already; a restore makes a new one", dir)
 	}
 	id := c.String("id")
 	var refused error
-	report, incarnation, err := node.Restore(c.Context, node.Restoring{Reading: r, DataDir: dir, AuditDir: c.String("audit-dir"), ID: id, Address: c.String("peer-address"), Who: whoAmI(),
+	report, incarnation, err := node.Restore(c.Context, node.RestoreOptions{ReadOptions: r, DataDir: dir, AuditDir: c.String("audit-dir"), ID: id, Address: c.String("peer-address"), Operator: localUserName(),
 		Rehearsal: c.Bool("rehearsal"),
-		Agree: func(found backup.Report) error {
-			endProgress(c)
+		Confirm: func(found backup.Report) error {
+			clearProgressLine(c)
 			question := "Make " + id + " the beginning of a new cluster? If the one before still runs, " +
 				"there will be two, and both write to the archive; a test needs --rehearsal"
 			if c.Bool("rehearsal") {
 				question = "Make " + id + " the beginning of a rehearsal?"
 			}
-			refused = ask(c, fmt.Sprintf("The newest object in the archive is %s old. %s",
-				ageText(found.Newest), question))
+			refused = confirmAction(c, fmt.Sprintf("The newest object in the archive is %s old. %s",
+				formatAge(found.NewestObjectTime), question))
 			return refused
 		}})
 	if refused != nil {
 		return refused
 	}
-	endProgress(c)
+	clearProgressLine(c)
 	if err != nil {
-		return remote(advised(err))
+		return markRemote(withArchiveHint(err))
 	}
-	document := archiveReportOf(report)
-	document.Restored, document.Rehearsal = incarnation, rehearsal.Is(incarnation)
-	return show(c, document, func(w io.Writer) {
+	document := newArchiveReport(report)
+	document.Restored, document.Rehearsal = incarnation, rehearsal.IsIncarnation(incarnation)
+	return printResult(c, document, func(w io.Writer) {
 		document.print(w)
 		fmt.Fprintf(c.App.ErrWriter, "restored into %s, as incarnation %d. Now: start %s with --peers %s=%s alone; 'spikectl operator restore FILE --identity KEY' with the same shares; then let others join\n",
 			dir, incarnation, c.String("id"), c.String("id"), c.String("peer-address"))
@@ -309,95 +311,95 @@ type pruneReport struct {
 }
 
 func pruneArchive(c *cli.Context) error {
-	r, err := fullReading(c)
+	r, err := readOptionsWithShares(c)
 	if err != nil {
 		return err
 	}
 	policy := snapshot.Retention{Minimum: c.Int("newest"), Hourly: c.Int("hourly"), Daily: c.Int("daily"), Weekly: c.Int("weekly"), Monthly: c.Int("monthly")}
 	verified, err := backup.Verify(c.Context, r)
-	endProgress(c)
+	clearProgressLine(c)
 	if err != nil {
-		return remote(fmt.Errorf("nothing was deleted, because what would stay does not verify: %w", advised(err)))
+		return markRemote(fmt.Errorf("nothing was deleted, because what would stay does not verify: %w", withArchiveHint(err)))
 	}
 	list := verified.Objects
-	keep, drop, err := r.Archive.Retain(c.Context, list, policy, map[string]bool{verified.Name: true})
+	keep, drop, err := r.Archive.Retain(c.Context, list, policy, map[string]bool{verified.SnapshotName: true})
 	if err != nil {
-		return remote(err)
+		return markRemote(err)
 	}
-	report := pruneReport{Verified: verified.Name, Kept: len(keep), Drop: []string{}}
+	report := pruneReport{Verified: verified.SnapshotName, Kept: len(keep), Drop: []string{}}
 	for _, i := range drop {
 		report.Drop = append(report.Drop, i.Name)
 	}
 	if len(drop) > 0 && !c.Bool("dry-run") {
-		if err := confirm(c, fmt.Sprintf("Delete %s of %d?", count(len(drop), "object"), len(list))); err != nil {
+		if err := confirmIrreversible(c, fmt.Sprintf("Delete %s of %d?", pluralize(len(drop), "object"), len(list))); err != nil {
 			return err
 		}
 		done, err := r.Archive.Prune(c.Context, drop)
 		if err != nil {
-			return remote(err)
+			return markRemote(err)
 		}
 		report.Deleted, report.Retained = done.Deleted, len(done.Retained)
 	}
-	return show(c, report, func(w io.Writer) {
+	return printResult(c, report, func(w io.Writer) {
 		fmt.Fprintf(w, "verified: %s\n", report.Verified)
 		switch {
 		case c.Bool("dry-run"):
-			fmt.Fprintf(w, "%s would stay, %s would go\n", count(report.Kept, "object"), count(len(drop), "object"))
+			fmt.Fprintf(w, "%s would stay, %s would go\n", pluralize(report.Kept, "object"), pluralize(len(drop), "object"))
 		default:
-			fmt.Fprintf(w, "%s stay, %s deleted, %s kept by the store's retention\n", count(report.Kept, "object"), count(report.Deleted, "object"), count(report.Retained, "object"))
+			fmt.Fprintf(w, "%s stay, %s deleted, %s kept by the store's retention\n", pluralize(report.Kept, "object"), pluralize(report.Deleted, "object"), pluralize(report.Retained, "object"))
 		}
 	})
 }
 
 func probeArchive(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), arguments(c, 0, 0)); err != nil {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 0, 0)); err != nil {
 		return err
 	}
-	found, err := backup.Probe(c.Context, c.String("archive"))
+	found, err := backup.ProbeBackend(c.Context, c.String("archive"))
 	if err != nil {
-		return remote(err)
+		return markRemote(err)
 	}
-	document := map[string]any{"create": found.Create, "read": found.Read, "list": found.List, "delete": found.Delete, "conditionalCreate": found.Conditional, "freshLists": found.Fresh,
-		"versioning": found.Versioning, "objectLock": found.Lock, "clockSeconds": found.Clock.Seconds(), "left": append([]string{}, found.Left...)}
-	return show(c, document, func(w io.Writer) {
+	document := map[string]any{"create": found.Create, "read": found.Read, "list": found.List, "delete": found.Delete, "conditionalCreate": found.Conditional, "freshLists": found.ConsistentList,
+		"versioning": found.Versioning, "objectLock": found.Lock, "clockSeconds": found.ClockSkew.Seconds(), "left": append([]string{}, found.LeftoverObjects...)}
+	return printResult(c, document, func(w io.Writer) {
 		rows := [][]string{{"create objects", string(found.Create)}, {"list them", string(found.List)}, {"read them", string(found.Read)}, {"delete them", string(found.Delete)},
-			{"refuses a second object of a name", string(found.Conditional)}, {"lists show at once what was stored", string(found.Fresh)}, {"versioning", string(found.Versioning)},
-			{"object lock by default", string(found.Lock)}, {"its clock is off by", found.Clock.Round(time.Second).String()}}
-		table(w, rows...)
+			{"refuses a second object of a name", string(found.Conditional)}, {"lists show at once what was stored", string(found.ConsistentList)}, {"versioning", string(found.Versioning)},
+			{"object lock by default", string(found.Lock)}, {"its clock is off by", found.ClockSkew.Round(time.Second).String()}}
+		printTable(w, rows...)
 		if found.Conditional == "no" {
 			fmt.Fprintln(c.App.ErrWriter, "add conditional=false to the bucket's address: then a name is looked for before it is written")
 		}
-		for _, name := range found.Left {
+		for _, name := range found.LeftoverObjects {
 			fmt.Fprintf(c.App.ErrWriter, "left there: %s\n", name)
 		}
 	})
 }
 
-// advised adds a hint to an error about an archive that cannot be read. Only recovery shares
+// withArchiveHint adds a hint to an error about an archive that cannot be read. Only recovery shares
 // help here, because no Keeper is asked.
-func advised(err error) error {
-	var few *seal.NotEnoughError
+func withArchiveHint(err error) error {
+	var few *seal.NotEnoughSharesError
 	var gap *snapshot.GapError
 	var fork *snapshot.ForkError
 	switch {
 	case errors.As(err, &fork):
-		return hinted{err, fmt.Sprintf("find out which one the applications used, and verify or restore it with "+
+		return hintedError{err, fmt.Sprintf("find out which one the applications used, and verify or restore it with "+
 			"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork", fork.Older, fork.Newer)}
 	case errors.As(err, &few):
-		return hinted{fmt.Errorf("%d of the %d recovery shares that open the archive were given", few.Good, few.Needed),
+		return hintedError{fmt.Errorf("%d of the %d recovery shares that open the archive were given", few.Good, few.Needed),
 			"give the files of different shares of the cluster's present share set, each with its own --share, and the keys that they are encrypted to with --identity"}
 	case errors.As(err, &gap):
-		return hinted{err, fmt.Sprintf("'--at %d' goes as far as the log does; 'spikectl snapshot list --archive URL' shows the snapshots from which it goes on", gap.Have)}
-	case errors.Is(err, snapshot.ErrDamaged), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrForeign):
-		return hinted{err, "go back to before that object with --at ('spikectl snapshot list --archive URL'), or restore it from a copy of the bucket; a running cluster makes a new beginning with 'spikectl snapshot save'"}
-	case errors.Is(err, snapshot.ErrNothing), errors.Is(err, snapshot.ErrNoKeyring):
-		return hinted{err, "check --archive, its prefix, and --incarnation: 'spikectl snapshot list --archive URL' shows what is there"}
+		return hintedError{err, fmt.Sprintf("'--at %d' goes as far as the log does; 'spikectl snapshot list --archive URL' shows the snapshots from which it goes on", gap.Have)}
+	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrHeaderMismatch):
+		return hintedError{err, "go back to before that object with --at ('spikectl snapshot list --archive URL'), or restore it from a copy of the bucket; a running cluster makes a new beginning with 'spikectl snapshot save'"}
+	case errors.Is(err, snapshot.ErrNoSnapshot), errors.Is(err, snapshot.ErrNoKeyring):
+		return hintedError{err, "check --archive, its prefix, and --incarnation: 'spikectl snapshot list --archive URL' shows what is there"}
 	}
 	return err
 }
 
-// remote marks an error of a bucket or an archive as a remote failure.
-func remote(err error) error {
+// markRemote marks an error of a bucket or an archive as a remote failure.
+func markRemote(err error) error {
 	if err == nil || errors.Is(err, context.Canceled) {
 		return err
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// liveFlags returns the flags of 'snapshot restore' for --live.
-func liveFlags() []cli.Flag {
+// liveRestoreFlags returns the flags of 'snapshot restore' for --live.
+func liveRestoreFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.BoolFlag{Name: "live", Usage: "restore into the running cluster, from the archive that its peers are configured with (role superuser)"},
 		&cli.StringFlag{Name: "confirm", Usage: "with --live: `CODE` of the plan that is to be carried out"},
@@ -36,8 +36,8 @@ const restoreDescription = "Without --live: makes the data directory of the firs
 	"With --path or --prefix, in both calls, only those secrets get their archived values, as new versions. That code is refused\n" +
 	"once one of them has changed, so it works once. After an interruption, make a new plan: it has the rest."
 
-// atFlag reads --at: an index or a time.
-func atFlag(c *cli.Context) (index uint64, when time.Time, err error) {
+// parseAtFlag reads --at: an index or a time.
+func parseAtFlag(c *cli.Context) (index uint64, when time.Time, err error) {
 	at := c.String("at")
 	if at == "" {
 		return 0, when, nil
@@ -46,36 +46,36 @@ func atFlag(c *cli.Context) (index uint64, when time.Time, err error) {
 		return index, when, nil
 	}
 	if when, err = time.Parse(time.RFC3339, at); err != nil {
-		return 0, when, usage("--at: %q is neither an index nor a time like 2026-01-31T15:04:05Z", at)
+		return 0, when, usageErrorf("--at: %q is neither an index nor a time like 2026-01-31T15:04:05Z", at)
 	}
 	return 0, when, nil
 }
 
-// restoreCommand runs one of the two kinds of restore.
-func restoreCommand(c *cli.Context) error {
+// restoreAction runs one of the two kinds of restore.
+func restoreAction(c *cli.Context) error {
 	if c.Bool("live") {
 		for _, name := range []string{"archive", "cluster", "share", "identity", "data-dir", "audit-dir", "id", "peer-address", "rehearsal"} {
-			if c.IsSet(name) && !fromEnvironment(c, name) {
-				return usage("--%s is not for --live: the peers read their own archive, with their own keys", name)
+			if c.IsSet(name) && !isSetOnlyByEnv(c, name) {
+				return usageErrorf("--%s is not for --live: the peers read their own archive, with their own keys", name)
 			}
 		}
-		return over(connectForever, restoreLive)(c)
+		return withConnection(connectWithoutTimeout, restoreLive)(c)
 	}
 	for _, name := range []string{"confirm", "path", "prefix"} {
 		if c.IsSet(name) {
-			return usage("--%s is for --live", name)
+			return usageErrorf("--%s is for --live", name)
 		}
 	}
 	for _, name := range []string{"archive", "data-dir", "id", "peer-address"} {
 		if c.String(name) == "" {
-			return usage("--%s is missing; see %s --help (a running cluster: --live)", name, c.Command.HelpName)
+			return usageErrorf("--%s is missing; see %s --help (a running cluster: --live)", name, c.Command.HelpName)
 		}
 	}
 	return restoreArchive(c)
 }
 
-// fromEnvironment reports whether a flag is set only by an environment variable.
-func fromEnvironment(c *cli.Context, name string) bool {
+// isSetOnlyByEnv reports whether a flag is set only by an environment variable.
+func isSetOnlyByEnv(c *cli.Context, name string) bool {
 	for _, given := range c.FlagNames() {
 		if given == name {
 			return false
@@ -85,36 +85,36 @@ func fromEnvironment(c *cli.Context, name string) bool {
 }
 
 func restoreLive(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	q := types.RestoreArchiveRequest{Incarnation: c.Uint64("incarnation"), Confirm: c.String("confirm")}
 	var err error
-	if q.Index, q.Time, err = atFlag(c); err != nil {
+	if q.Index, q.Time, err = parseAtFlag(c); err != nil {
 		return err
 	}
 	// An empty value, from an unset variable, must not mean "everything".
 	if c.IsSet("path") || c.IsSet("prefix") {
 		q.Only = &types.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
 		if c.IsSet("path") && c.IsSet("prefix") || *q.Only == (types.Selection{}) {
-			return usage("give either --path or --prefix, and not an empty one")
+			return usageErrorf("give either --path or --prefix, and not an empty one")
 		}
 	}
 	cl, ctx, err := dial()
 	if err != nil {
 		return err
 	}
-	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreLine) { restoreProgress(c, l) })
-	endProgress(c)
+	plan, err := cl.RestoreArchive(ctx, q, func(l types.RestoreEvent) { printRestoreProgress(c, l) })
+	clearProgressLine(c)
 	if err != nil {
-		return interrupted(ctx, needsRole(err, "superuser"))
+		return markIfInterrupted(ctx, withRoleHint(err, "superuser"))
 	}
-	return show(c, plan, func(w io.Writer) {
+	return printResult(c, plan, func(w io.Writer) {
 		if plan.Only != nil {
-			printSelected(w, c.App.ErrWriter, plan)
+			printPartialRestore(w, c.App.ErrWriter, plan)
 			return
 		}
-		printPlan(w, plan)
+		printRestorePlan(w, plan)
 		if plan.RestoredAt == 0 {
 			fmt.Fprintf(c.App.ErrWriter, "nothing was changed. To do it: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
 		} else {
@@ -123,17 +123,17 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	})
 }
 
-// interrupted marks the error of a restore that the user interrupted, unless its outcome is
+// markIfInterrupted marks the error of a restore that the user interrupted, unless its outcome is
 // unknown.
-func interrupted(ctx context.Context, err error) error {
-	if ctx.Err() != nil && !errors.Is(err, context.Canceled) && secret.CodeOf(err) != secret.CodeUnknown {
+func markIfInterrupted(ctx context.Context, err error) error {
+	if ctx.Err() != nil && !errors.Is(err, context.Canceled) && secret.CodeOf(err) != secret.CodeOutcomeUnknown {
 		return fmt.Errorf("%w: %w", context.Canceled, err)
 	}
 	return err
 }
 
-// restoreProgress overwrites one line of a terminal.
-func restoreProgress(c *cli.Context, l types.RestoreLine) {
+// printRestoreProgress overwrites one line of a terminal.
+func printRestoreProgress(c *cli.Context, l types.RestoreEvent) {
 	if !isTerminal(c.App.ErrWriter) || l.Step == "" {
 		return
 	}
@@ -144,30 +144,30 @@ func restoreProgress(c *cli.Context, l types.RestoreLine) {
 	case "writing":
 		what = "secrets written"
 	}
-	_ = control(c.App.ErrWriter, fmt.Sprintf("\r\x1b[K%d of %d %s", l.Done, l.Total, what))
+	_ = writeUnescaped(c.App.ErrWriter, fmt.Sprintf("\r\x1b[K%d of %d %s", l.Done, l.Total, what))
 }
 
-func printPlan(w io.Writer, p types.RestorePlan) {
+func printRestorePlan(w io.Writer, p types.RestorePlan) {
 	if p.Snapshot == "" { // already restored by an earlier run, so the archive was not read again
 		fmt.Fprintf(w, "the state of index %d of incarnation %d is restored\n", p.Index, p.Incarnation)
 		return
 	}
 	stored := ""
 	if p.Stored != nil {
-		stored = ", stored " + shortTime(*p.Stored)
+		stored = ", stored " + formatTime(*p.Stored)
 	}
 	fmt.Fprintf(w, "back to index %d of incarnation %d%s\n", p.Index, p.Incarnation, stored)
-	fmt.Fprintf(w, "  from %s and %s after it\n", p.Snapshot, countAs(p.Entries, "entry", "entries"))
-	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", count(p.Secrets, "secret"), count(p.Versions, "version"), countAs(p.Policies, "policy", "policies"))
+	fmt.Fprintf(w, "  from %s and %s after it\n", p.Snapshot, pluralizeAs(p.Entries, "entry", "entries"))
+	fmt.Fprintf(w, "  %s with %s, %s; each decrypted\n", pluralize(p.Secrets, "secret"), pluralize(p.Versions, "version"), pluralizeAs(p.Policies, "policy", "policies"))
 	fmt.Fprintf(w, "  data hash %s\n", p.DataHash)
 	newest := ""
 	if p.NewestChange != nil {
-		newest = ", the newest change of " + shortTime(*p.NewestChange)
+		newest = ", the newest change of " + formatTime(*p.NewestChange)
 	}
-	fmt.Fprintf(w, "in the place of index %d%s: %s, %s\n", p.LiveIndex, newest, count(p.LiveSecrets, "secret"), countAs(p.LivePolicies, "policy", "policies"))
+	fmt.Fprintf(w, "in the place of index %d%s: %s, %s\n", p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
 	changes := func(what string, r types.RecordChanges, names types.RecordNames) {
-		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Appear, r.Vanish, r.Change)
-		printNames(w, r, names)
+		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Added, r.Removed, r.Changed)
+		printChangedNames(w, r, names)
 	}
 	changes("secrets", p.SecretChanges, p.SecretNames)
 	changes("policies", p.PolicyChanges, p.PolicyNames)
@@ -177,8 +177,8 @@ func printPlan(w io.Writer, p types.RestorePlan) {
 	}
 }
 
-// printNames lists the records that a restore removes, brings back and changes.
-func printNames(w io.Writer, counts types.RecordChanges, names types.RecordNames) {
+// printChangedNames lists the records that a restore removes, brings back and changes.
+func printChangedNames(w io.Writer, counts types.RecordChanges, names types.RecordNames) {
 	list := func(verb string, names []string, total uint64) {
 		for _, name := range names {
 			fmt.Fprintf(w, "    %-8s  %s\n", verb, name)
@@ -187,19 +187,19 @@ func printNames(w io.Writer, counts types.RecordChanges, names types.RecordNames
 			fmt.Fprintf(w, "    %-8s  … and %d more\n", verb, more)
 		}
 	}
-	list("vanishes", names.Vanish, counts.Vanish)
-	list("returns", names.Appear, counts.Appear)
-	list("changes", names.Change, counts.Change)
+	list("vanishes", names.Removed, counts.Removed)
+	list("returns", names.Added, counts.Added)
+	list("changes", names.Changed, counts.Changed)
 }
 
-// printSelected prints the plan or the result of a restore of selected secrets.
-func printSelected(w, notes io.Writer, p types.RestorePlan) {
-	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n", p.Index, p.Incarnation, shortTime(*p.Stored))
+// printPartialRestore prints the plan or the result of a restore of selected secrets.
+func printPartialRestore(w, notes io.Writer, p types.RestorePlan) {
+	fmt.Fprintf(w, "values of index %d of incarnation %d, stored %s\n", p.Index, p.Incarnation, formatTime(*p.Stored))
 	fmt.Fprintf(w, "  secrets: %d return, %d change, %d have that value already, %d left out as deleted\n",
-		p.SecretChanges.Appear, p.SecretChanges.Change, p.Unchanged, p.Deleted)
-	printNames(w, p.SecretChanges, p.SecretNames)
-	if written := p.SecretChanges.Appear + p.SecretChanges.Change; p.RestoredAt != 0 {
-		fmt.Fprintf(notes, "restored: %s written\n", count(int(written), "new version"))
+		p.SecretChanges.Added, p.SecretChanges.Changed, p.Unchanged, p.Deleted)
+	printChangedNames(w, p.SecretChanges, p.SecretNames)
+	if written := p.SecretChanges.Added + p.SecretChanges.Changed; p.RestoredAt != 0 {
+		fmt.Fprintf(notes, "restored: %s written\n", pluralize(int(written), "new version"))
 		return
 	}
 	fmt.Fprintln(w, "each value becomes a new version; older versions and metadata do not come back")

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// shownObject is the document of 'snapshot show'.
-type shownObject struct {
+// archiveObjectInfo is the document of 'snapshot show'.
+type archiveObjectInfo struct {
 	Name        string    `json:"name"`
 	Kind        string    `json:"kind"` // snapshot, log, keyring, claim or audit
 	Cluster     string    `json:"cluster"`
@@ -31,12 +31,12 @@ type shownObject struct {
 	DataHash    string    `json:"dataHash,omitempty"`
 	StateHash   string    `json:"stateHash,omitempty"`
 	// Chain describes how to restore a snapshot or segment, and which segments follow it.
-	Chain *shownChain `json:"chain,omitempty"`
+	Chain *segmentChainInfo `json:"chain,omitempty"`
 	// Keyring is the keyring that opens the object. It is null if there is none.
-	Keyring *shownKeyring `json:"keyring"`
+	Keyring *keyringInfo `json:"keyring"`
 }
 
-type shownChain struct {
+type segmentChainInfo struct {
 	Snapshot    string    `json:"snapshot"`    // snapshot from which a restore starts
 	Before      int       `json:"before"`      // segments from the snapshot up to this object
 	After       int       `json:"after"`       // number of segments after this object
@@ -46,7 +46,7 @@ type shownChain struct {
 	Gap         string    `json:"gap,omitempty"`
 }
 
-type shownKeyring struct {
+type keyringInfo struct {
 	Name      string `json:"name"`
 	ShareSet  string `json:"shareSet"`
 	Shares    int    `json:"shares"`
@@ -54,36 +54,36 @@ type shownKeyring struct {
 }
 
 func showSnapshot(c *cli.Context) error {
-	if err := errors.Join(checkFormat(c), arguments(c, 1, 1)); err != nil {
+	if err := errors.Join(checkFormat(c), checkArgCount(c, 1, 1)); err != nil {
 		return err
 	}
-	r, err := readingOf(c, "cluster")
+	r, err := readOptionsFromFlags(c, "cluster")
 	if err != nil {
 		return err
 	}
 	list, err := r.Archive.List(c.Context, r.Cluster)
 	if err != nil {
-		return remote(err)
+		return markRemote(err)
 	}
-	item, err := findObject(list, c.Args().First(), c.Uint64("incarnation"))
+	item, err := findArchiveObject(list, c.Args().First(), c.Uint64("incarnation"))
 	if err != nil {
 		return err
 	}
-	h, err := r.Archive.Head(c.Context, item)
+	h, err := r.Archive.ReadHeader(c.Context, item)
 	if err != nil {
-		return remote(advised(err))
+		return markRemote(withArchiveHint(err))
 	}
-	document := shownObject{Name: item.Name, Kind: string(item.Kind), Cluster: hex.EncodeToString(h.Cluster[:]), Incarnation: h.Incarnation, First: h.First, Index: h.Last, Term: h.Term, Level: h.Level,
+	document := archiveObjectInfo{Name: item.Name, Kind: string(item.Kind), Cluster: hex.EncodeToString(h.Cluster[:]), Incarnation: h.Incarnation, First: h.First, Index: h.Last, Term: h.Term, Level: h.Level,
 		Peer: h.Peer, Created: h.Created, Modified: item.Modified, Size: item.Size}
-	if item.Kind == snapshot.Snapshot {
+	if item.Kind == snapshot.KindSnapshot {
 		document.DataHash, document.StateHash = hex.EncodeToString(h.Data[:]), hex.EncodeToString(h.All[:])
 	}
-	list = ofCluster(list, item.Cluster)
-	if item.Kind == snapshot.Snapshot || item.Kind == snapshot.Segment {
-		chain := chainOf(list, item)
+	list = filterByCluster(list, item.Cluster)
+	if item.Kind == snapshot.KindSnapshot || item.Kind == snapshot.KindSegment {
+		chain := segmentChainOf(list, item)
 		last := h.Created
-		if at := lastOf(list, item, chain.Through); at.Name != "" {
-			if head, err := r.Archive.Head(c.Context, at); err == nil {
+		if at := lastSegmentOf(list, item, chain.Through); at.Name != "" {
+			if head, err := r.Archive.ReadHeader(c.Context, at); err == nil {
 				last = head.Created
 			}
 		}
@@ -91,15 +91,15 @@ func showSnapshot(c *cli.Context) error {
 		document.Chain = &chain
 	}
 	r.Cluster = item.Cluster
-	if name, st, err := r.Needs(c.Context); err == nil {
-		document.Keyring = &shownKeyring{name, hex.EncodeToString(st.Committed.ID[:]), st.Committed.Shares, st.Committed.Threshold}
+	if name, st, err := r.NewestSealState(c.Context); err == nil {
+		document.Keyring = &keyringInfo{name, hex.EncodeToString(st.Committed.ID[:]), st.Committed.Shares, st.Committed.Threshold}
 	} else if !errors.Is(err, snapshot.ErrNoKeyring) {
-		return remote(advised(err))
+		return markRemote(withArchiveHint(err))
 	}
-	return show(c, document, func(w io.Writer) { document.print(w) })
+	return printResult(c, document, func(w io.Writer) { document.print(w) })
 }
 
-func ofCluster(list []snapshot.Item, cluster [16]byte) (only []snapshot.Item) {
+func filterByCluster(list []snapshot.ObjectInfo, cluster [16]byte) (only []snapshot.ObjectInfo) {
 	for _, i := range list {
 		if i.Cluster == cluster {
 			only = append(only, i)
@@ -108,9 +108,9 @@ func ofCluster(list []snapshot.Item, cluster [16]byte) (only []snapshot.Item) {
 	return only
 }
 
-// findObject finds an object by its name, by the end of its name, or by an index. For an index,
+// findArchiveObject finds an object by its name, by the end of its name, or by an index. For an index,
 // it prefers the snapshot at that index to the segment that contains it.
-func findObject(list []snapshot.Item, what string, incarnation uint64) (found snapshot.Item, err error) {
+func findArchiveObject(list []snapshot.ObjectInfo, what string, incarnation uint64) (found snapshot.ObjectInfo, err error) {
 	index, err := strconv.ParseUint(what, 10, 64)
 	byIndex := err == nil
 	clusters := map[[16]byte]bool{}
@@ -121,30 +121,30 @@ func findObject(list []snapshot.Item, what string, incarnation uint64) (found sn
 		}
 		switch {
 		case incarnation != 0 && i.Incarnation != incarnation, byIndex && incarnation == 0 && i.Incarnation < found.Incarnation:
-		case byIndex && i.Kind == snapshot.Snapshot && i.Last == index,
-			byIndex && i.Kind == snapshot.Segment && i.First <= index && index <= i.Last && (found.Kind != snapshot.Snapshot || found.Incarnation < i.Incarnation):
+		case byIndex && i.Kind == snapshot.KindSnapshot && i.Last == index,
+			byIndex && i.Kind == snapshot.KindSegment && i.First <= index && index <= i.Last && (found.Kind != snapshot.KindSnapshot || found.Incarnation < i.Incarnation):
 			found = i
 		case !byIndex && strings.HasSuffix(i.Name, "/"+what):
 			if found.Name != "" {
-				return found, usage("several objects are called so; give the whole name, as %s", i.Name)
+				return found, usageErrorf("several objects are called so; give the whole name, as %s", i.Name)
 			}
 			found = i
 		}
 	}
 	switch {
 	case found.Name == "":
-		return found, remote(hinted{fmt.Errorf("%w: nothing in the archive is %q, or has that index", snapshot.ErrNotFound, what), "'spikectl snapshot list --archive URL' shows the snapshots, and how far the log goes on from each"})
+		return found, markRemote(hintedError{fmt.Errorf("%w: nothing in the archive is %q, or has that index", snapshot.ErrNotFound, what), "'spikectl snapshot list --archive URL' shows the snapshots, and how far the log goes on from each"})
 	case byIndex && len(clusters) > 1:
-		return found, usage("the archive holds more than one cluster: name the one that is meant with --cluster")
+		return found, usageErrorf("the archive holds more than one cluster: name the one that is meant with --cluster")
 	}
 	return found, nil
 }
 
-// chainOf returns the chain that leads to an object and continues after it.
-func chainOf(list []snapshot.Item, item snapshot.Item) (chain shownChain) {
+// segmentChainOf returns the chain that leads to an object and continues after it.
+func segmentChainOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo) (chain segmentChainInfo) {
 	plan, err := snapshot.MakePlan(list, item.Incarnation, item.Last)
-	if item.Kind == snapshot.Snapshot {
-		plan = snapshot.Plan{Snapshot: item, Last: item.Last}
+	if item.Kind == snapshot.KindSnapshot {
+		plan = snapshot.RestorePlan{Snapshot: item, Last: item.Last}
 	}
 	chain.Snapshot, chain.Before = plan.Snapshot.Name, len(plan.Segments)
 	if err != nil {
@@ -152,10 +152,10 @@ func chainOf(list []snapshot.Item, item snapshot.Item) (chain shownChain) {
 	}
 	from := item
 	// Segments continue after a segment in the same way as after a snapshot at its end.
-	from.Kind = snapshot.Snapshot
-	rest := []snapshot.Item{from}
+	from.Kind = snapshot.KindSnapshot
+	rest := []snapshot.ObjectInfo{from}
 	for _, i := range list {
-		if i.Kind == snapshot.Segment {
+		if i.Kind == snapshot.KindSegment {
 			rest = append(rest, i)
 		}
 	}
@@ -170,37 +170,37 @@ func chainOf(list []snapshot.Item, item snapshot.Item) (chain shownChain) {
 	return chain
 }
 
-// lastOf returns the last segment of a chain. It returns an empty item if no segment follows
+// lastSegmentOf returns the last segment of a chain. It returns an empty item if no segment follows
 // item.
-func lastOf(list []snapshot.Item, item snapshot.Item, through uint64) (last snapshot.Item) {
+func lastSegmentOf(list []snapshot.ObjectInfo, item snapshot.ObjectInfo, through uint64) (last snapshot.ObjectInfo) {
 	for _, i := range list {
-		if i.Kind == snapshot.Segment && i.Incarnation == item.Incarnation && i.Last == through && through > item.Last {
+		if i.Kind == snapshot.KindSegment && i.Incarnation == item.Incarnation && i.Last == through && through > item.Last {
 			last = i
 		}
 	}
 	return last
 }
 
-func (d shownObject) print(w io.Writer) {
+func (d archiveObjectInfo) print(w io.Writer) {
 	fmt.Fprintln(w, d.Name)
 	rows := [][]string{{"  cluster", fmt.Sprintf("%s, incarnation %d", d.Cluster, d.Incarnation)}}
 	switch {
-	case d.Kind == string(snapshot.Audit):
+	case d.Kind == string(snapshot.KindAudit):
 		rows = append(rows, []string{"  audit log", fmt.Sprintf("of %s, records %d to %d", d.Peer, d.First, d.Index)})
 	case d.First > 0:
 		rows = append(rows, []string{"  log", fmt.Sprintf("from index %d to %d, term %d", d.First, d.Index, d.Term)})
 	default:
 		rows = append(rows, []string{"  state", fmt.Sprintf("after index %d, term %d", d.Index, d.Term)})
 	}
-	rows = append(rows, []string{"  made", fmt.Sprintf("by %s at %s; stored %s; %s", d.Peer, shortTime(d.Created), shortTime(d.Modified), bytesText(uint64(d.Size)))})
+	rows = append(rows, []string{"  made", fmt.Sprintf("by %s at %s; stored %s; %s", d.Peer, formatTime(d.Created), formatTime(d.Modified), formatBytes(uint64(d.Size)))})
 	if d.DataHash != "" {
 		rows = append(rows, []string{"  format level", strconv.FormatUint(uint64(d.Level), 10)}, []string{"  data hash", d.DataHash}, []string{"  state hash", d.StateHash})
 	}
 	if c := d.Chain; c != nil {
 		if d.First > 0 {
-			rows = append(rows, []string{"  leads to it", fmt.Sprintf("%s and %s", orDash(c.Snapshot), count(c.Before, "segment"))})
+			rows = append(rows, []string{"  leads to it", fmt.Sprintf("%s and %s", orDash(c.Snapshot), pluralize(c.Before, "segment"))})
 		}
-		rows = append(rows, []string{"  goes on", fmt.Sprintf("with %s (%s) to index %d, %s", count(c.After, "segment"), bytesText(uint64(c.Bytes)), c.Through, shortTime(c.ThroughTime))})
+		rows = append(rows, []string{"  goes on", fmt.Sprintf("with %s (%s) to index %d, %s", pluralize(c.After, "segment"), formatBytes(uint64(c.Bytes)), c.Through, formatTime(c.ThroughTime))})
 		if c.Gap != "" {
 			rows = append(rows, []string{"  GAP", c.Gap})
 		}
@@ -209,5 +209,5 @@ func (d shownObject) print(w io.Writer) {
 	if k := d.Keyring; k != nil {
 		opened = fmt.Sprintf("%s; any %d of the %d shares of the set %s", k.Name, k.Threshold, k.Shares, k.ShareSet)
 	}
-	table(w, append(rows, []string{"  opened by", opened})...)
+	printTable(w, append(rows, []string{"  opened by", opened})...)
 }

@@ -32,10 +32,10 @@ func spireCommand() *cli.Command {
 }
 
 func spireEntries(c *cli.Context) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
-	commands, err := entryCommands(c)
+	commands, err := spireEntryCommands(c)
 	if err != nil {
 		return err
 	}
@@ -43,7 +43,7 @@ func spireEntries(c *cli.Context) error {
 		if !c.Bool("create") {
 			line := "spire-server"
 			for _, word := range command {
-				line += " " + shellWord(word)
+				line += " " + shellQuoteIfNeeded(word)
 			}
 			fmt.Fprintln(c.App.Writer, line)
 			continue
@@ -56,39 +56,39 @@ func spireEntries(c *cli.Context) error {
 		case bytes.Contains(out, []byte("AlreadyExists")):
 			fmt.Fprintln(c.App.ErrWriter, "registered already:", id)
 		default:
-			return local(fmt.Errorf("%s is not registered: %w: %s", id, err, bytes.TrimSpace(out)))
+			return markLocal(fmt.Errorf("%s is not registered: %w: %s", id, err, bytes.TrimSpace(out)))
 		}
 	}
 	return nil
 }
 
-// entryCommands returns the arguments of spire-server for each entry.
-func entryCommands(c *cli.Context) (commands [][]string, err error) {
-	peers, keepers, roles := listed(c.StringSlice("peer")), listed(c.StringSlice("keeper")), c.StringSlice("role")
+// spireEntryCommands returns the arguments of spire-server for each entry.
+func spireEntryCommands(c *cli.Context) (commands [][]string, err error) {
+	peers, keepers, roles := splitCommaList(c.StringSlice("peer")), splitCommaList(c.StringSlice("keeper")), c.StringSlice("role")
 	if len(peers)+len(keepers)+len(roles) == 0 {
-		return nil, usage("nothing to register: name --peer, --keeper or --role")
+		return nil, usageErrorf("nothing to register: name --peer, --keeper or --role")
 	}
 	if c.String("parent") == "" {
-		return nil, usage("--parent is missing: the SPIFFE id of the node, as 'spire-server agent list' shows it")
+		return nil, usageErrorf("--parent is missing: the SPIFFE id of the node, as 'spire-server agent list' shows it")
 	}
 	domain, err := spiffeid.TrustDomainFromString(c.String("trust-root"))
 	if err != nil {
-		return nil, usage("--trust-root %q is not a trust domain", c.String("trust-root"))
+		return nil, usageErrorf("--trust-root %q is not a trust domain", c.String("trust-root"))
 	}
 	add := func(path, kind, name string, selectors, dns []string) error {
 		fill := strings.NewReplacer("{name}", name, "{kind}", kind).Replace
 		id, err := spiffeid.FromPath(domain, path)
 		if err != nil {
-			return usage("%q cannot be part of a SPIFFE id: %w", name, err)
+			return usageErrorf("%q cannot be part of a SPIFFE id: %w", name, err)
 		}
 		parent, err := spiffeid.FromString(fill(c.String("parent")))
 		if err != nil {
-			return usage("--parent %q is not a SPIFFE id: %w", c.String("parent"), err)
+			return usageErrorf("--parent %q is not a SPIFFE id: %w", c.String("parent"), err)
 		}
 		command := []string{"entry", "create", "-parentID", parent.String(), "-spiffeID", id.String()}
 		for _, s := range selectors {
 			if kind, value, ok := strings.Cut(s, ":"); !ok || kind == "" || value == "" {
-				return usage("the selector %q is not TYPE:VALUE, such as unix:user:anna", s)
+				return usageErrorf("the selector %q is not TYPE:VALUE, such as unix:user:anna", s)
 			}
 			command = append(command, "-selector", fill(s))
 		}
@@ -113,9 +113,9 @@ func entryCommands(c *cli.Context) (commands [][]string, err error) {
 	}
 	for _, r := range roles {
 		role, selector, ok := strings.Cut(r, "=")
-		path := secret.PathOf(secret.Role(role))
+		path := secret.RolePath(secret.Role(role))
 		if !ok || path == "" {
-			return nil, usage("--role %q is not ROLE=SELECTOR such as superuser=unix:user:anna", r)
+			return nil, usageErrorf("--role %q is not ROLE=SELECTOR such as superuser=unix:user:anna", r)
 		}
 		if err := add(path, role, role, []string{selector}, nil); err != nil {
 			return nil, err

@@ -23,21 +23,21 @@ func statusCommand() *cli.Command {
 	}, Description: "Exit status 0: the cluster serves, or with --wait every peer does. 2: it does not.",
 		Action: func(c *cli.Context) error {
 			if c.Bool("watch") {
-				return over(connectForever, watchStatus)(c)
+				return withConnection(connectWithoutTimeout, watchStatus)(c)
 			}
-			return over(connectToWait, showStatus)(c)
+			return withConnection(connectForWaitFlag, showStatus)(c)
 		}}
 }
 
 func showStatus(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	if c.IsSet("interval") {
-		return usage("--interval goes with --watch")
+		return usageErrorf("--interval goes with --watch")
 	}
 	if !c.IsSet("timeout") { // users who ask for the status do not want to wait long for an error
-		if err := c.Set("timeout", statusPatience); err != nil {
+		if err := c.Set("timeout", statusTimeout); err != nil {
 			return err
 		}
 	}
@@ -46,27 +46,27 @@ func showStatus(c *cli.Context, dial dialer) error {
 		return err
 	}
 	var status types.Status
-	err = waited(ctx, c, func(ctx context.Context) (bool, error) {
+	err = retryUntilDone(ctx, c, func(ctx context.Context) (bool, error) {
 		status, err = cl.Status(ctx)
-		return err == nil && serves(status) && len(idle(status)) == 0, err
+		return err == nil && isServing(status) && len(nonServingPeers(status)) == 0, err
 	})
 	if err != nil {
 		return err
 	}
-	if err := show(c, status, func(w io.Writer) { printStatus(w, status) }); err != nil {
+	if err := printResult(c, status, func(w io.Writer) { printStatus(w, status) }); err != nil {
 		return err
 	}
-	if !serves(status) || c.IsSet("wait") && len(idle(status)) > 0 {
-		return exitStatus(ExitRemote)
+	if !isServing(status) || c.IsSet("wait") && len(nonServingPeers(status)) > 0 {
+		return exitStatusError(ExitRemote)
 	}
 	return nil
 }
 
-// serves reports whether the cluster answers requests for secrets.
-func serves(s types.Status) bool { return whyNot(s) == "" }
+// isServing reports whether the cluster answers requests for secrets.
+func isServing(s types.Status) bool { return notServingReason(s) == "" }
 
-// idle returns the peers that do not serve.
-func idle(s types.Status) (ids []string) {
+// nonServingPeers returns the peers that do not serve.
+func nonServingPeers(s types.Status) (ids []string) {
 	for _, p := range s.Peers {
 		if p.Sealed || !p.Reachable || p.Draining {
 			ids = append(ids, p.ID)
@@ -75,15 +75,15 @@ func idle(s types.Status) (ids []string) {
 	return ids
 }
 
-// statusPatience is enough to find the only one of several peers that answers.
-const statusPatience = "10s"
+// statusTimeout is enough to find the only one of several peers that answers.
+const statusTimeout = "10s"
 
 // clusterState returns the state of the cluster in a few words.
 func clusterState(s types.Status) string {
-	if why := whyNot(s); why != "" {
+	if why := notServingReason(s); why != "" {
 		return why
 	}
-	switch idle := idle(s); {
+	switch idle := nonServingPeers(s); {
 	case len(idle) > 0:
 		return "serving, but not " + strings.Join(idle, ", ")
 	case slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.AuditFault != "" }):
@@ -92,27 +92,27 @@ func clusterState(s types.Status) string {
 	return "serving"
 }
 
-// whyNot says why the cluster answers no requests for secrets, or "" if it does.
-func whyNot(s types.Status) string {
-	removed := func(p types.PeerStatus) bool { return p.ID == s.AskedPeer && p.State == "removed" }
+// notServingReason says why the cluster answers no requests for secrets, or "" if it does.
+func notServingReason(s types.Status) string {
+	removed := func(p types.PeerStatus) bool { return p.ID == s.RespondingPeer && p.State == "removed" }
 	switch {
 	case slices.ContainsFunc(s.Peers, removed):
-		return s.AskedPeer + " was removed from the cluster: stop it, or ask another"
+		return s.RespondingPeer + " was removed from the cluster: stop it, or ask another"
 	case s.ClusterID == "" && slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "leader" }):
-		return s.AskedPeer + " takes no part in it, and the reason stands below; ask another peer"
+		return s.RespondingPeer + " takes no part in it, and the reason stands below; ask another peer"
 	case s.ClusterID == "":
 		return "being formed: all peers must be up for that"
-	case !s.Initialised && hasAlarm(s, "cluster-in-archive"):
+	case !s.Initialized && hasAlarm(s, "cluster-in-archive"):
 		return "new and empty, and perhaps to be restored: see the alarm before any 'spikectl bootstrap'"
-	case !s.Initialised:
+	case !s.Initialized:
 		return "waiting for its root key: run 'spikectl bootstrap'"
 	case s.Sealed:
 		return "sealed by an operator"
 	case s.Leader == "":
 		return "without a leader: a majority of the peers must be up"
-	case !leaderAnswers(s):
+	case !isLeaderReachable(s):
 		return "about to elect a leader: " + s.Leader + " does not answer"
-	case len(idle(s)) == len(s.Peers):
+	case len(nonServingPeers(s)) == len(s.Peers):
 		return "sealed: no peer has its keys"
 	}
 	return ""
@@ -122,9 +122,9 @@ func hasAlarm(s types.Status, kind string) bool {
 	return slices.ContainsFunc(s.Alarms, func(a types.Alarm) bool { return a.Kind == kind })
 }
 
-// archiveText says which changes the archive lacks, and so would be lost with all peers. It
+// formatArchiveStatus says which changes the archive lacks, and so would be lost with all peers. It
 // returns "" without an archive.
-func archiveText(peers []types.PeerStatus) (text string) {
+func formatArchiveStatus(peers []types.PeerStatus) (text string) {
 	for _, p := range peers {
 		switch a := p.Archive; {
 		case a == nil:
@@ -136,21 +136,21 @@ func archiveText(peers []types.PeerStatus) (text string) {
 			}
 		default:
 			text = "has everything"
-			if a.BehindSeconds > 0 {
-				text = fmt.Sprintf("lacks the last %.1f s", a.BehindSeconds)
+			if a.LagSeconds > 0 {
+				text = fmt.Sprintf("lacks the last %.1f s", a.LagSeconds)
 			}
 			if a.SupersededBy != 0 {
 				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to it; of this one it %s", a.SupersededBy, text)
 			}
-			if a.Snapshot > 0 {
-				text += ", newest snapshot " + shortTime(a.SnapshotTime)
+			if a.SnapshotIndex > 0 {
+				text += ", newest snapshot " + formatTime(a.SnapshotTime)
 			}
 			if a.Error != "" {
 				text += "; FAILING: " + a.Error
 			}
-			for _, store := range a.Stores {
-				if !store.Since.IsZero() {
-					text += fmt.Sprintf("; %s lags since %s", store.Name, shortTime(store.Since))
+			for _, store := range a.Backends {
+				if !store.LaggingSince.IsZero() {
+					text += fmt.Sprintf("; %s lags since %s", store.Name, formatTime(store.LaggingSince))
 				}
 			}
 			return text
@@ -159,15 +159,15 @@ func archiveText(peers []types.PeerStatus) (text string) {
 	return text
 }
 
-// auditArchiveText names the peers with closed audit files that are not in the archive.
-func auditArchiveText(peers []types.PeerStatus) (text string) {
+// formatAuditArchiveStatus names the peers with closed audit files that are not in the archive.
+func formatAuditArchiveStatus(peers []types.PeerStatus) (text string) {
 	for _, p := range peers {
 		if p.Archive == nil || p.Archive.Audit == nil {
 			continue
 		}
 		a := p.Archive.Audit
-		if a.Waiting > 0 {
-			text += fmt.Sprintf("; %s of %s not archived", count(a.Waiting, "audit file"), p.ID)
+		if a.PendingFiles > 0 {
+			text += fmt.Sprintf("; %s of %s not archived", pluralize(a.PendingFiles, "audit file"), p.ID)
 		}
 		if a.Error != "" {
 			text += fmt.Sprintf("; AUDIT OF %s FAILING: %s", p.ID, a.Error)
@@ -176,17 +176,17 @@ func auditArchiveText(peers []types.PeerStatus) (text string) {
 	return text
 }
 
-// drillText says when the archive was last verified.
-func drillText(s types.Status) string {
+// formatDrillStatus says when the archive was last verified.
+func formatDrillStatus(s types.Status) string {
 	text := ", never verified"
-	if s.Verified != nil {
-		text = ", last verified snapshot " + shortTime(s.Verified.Time)
+	if s.LastSuccessfulDrill != nil {
+		text = ", last verified snapshot " + formatTime(s.LastSuccessfulDrill.Time)
 	}
-	if s.Drill != nil && !s.Drill.OK {
-		text += "; LAST DRILL FAILED: " + s.Drill.Reason
+	if s.LastDrill != nil && !s.LastDrill.OK {
+		text += "; LAST DRILL FAILED: " + s.LastDrill.Reason
 	}
 	for _, p := range s.Peers {
-		if p.Archive != nil && p.Archive.Pruned != nil && p.Archive.Pruned.Forbidden {
+		if p.Archive != nil && p.Archive.LastPrune != nil && p.Archive.LastPrune.Forbidden {
 			text += "; the store lets the peers delete nothing, so something else must delete old snapshots"
 		}
 	}
@@ -195,35 +195,35 @@ func drillText(s types.Status) string {
 
 func printStatus(w io.Writer, s types.Status) {
 	state := clusterState(s)
-	if rehearsal.Is(s.Incarnation) {
+	if rehearsal.IsIncarnation(s.Incarnation) {
 		state += " (a rehearsal)"
 	}
 	fmt.Fprintf(w, "Cluster   %s, incarnation %d: %s\n", orDash(s.ClusterID), s.Incarnation, state)
-	fmt.Fprintf(w, "Leader    %s, term %d; can lose %s\n", orDash(s.Leader), s.Term, count(s.Tolerance, "more peer"))
+	fmt.Fprintf(w, "Leader    %s, term %d; can lose %s\n", orDash(s.Leader), s.Term, pluralize(s.FailureTolerance, "more peer"))
 	known := ""
-	if s.Outdated && s.ClusterID != "" {
-		known = "not confirmed by a majority; " + s.AskedPeer + " had "
+	if s.Stale && s.ClusterID != "" {
+		known = "not confirmed by a majority; " + s.RespondingPeer + " had "
 	}
 	quotas := ""
 	if s.Quotas > 0 {
-		quotas = fmt.Sprintf(", %s, the fullest at %.0f %%", count(s.Quotas, "quota"), 100*s.FullestQuota)
+		quotas = fmt.Sprintf(", %s, the fullest at %.0f %%", pluralize(s.Quotas, "quota"), 100*s.FullestQuota)
 	}
-	fmt.Fprintf(w, "State     %s%s, %s, %s of %s%s\n", known, count(s.Secrets, "secret"), countAs(s.Policies, "policy", "policies"), bytesText(s.StateBytes), bytesText(s.StateLimit), quotas)
-	fmt.Fprintf(w, "Keepers   %s, threshold %d\n", goodOf(s.Keepers), s.Threshold)
-	if text := archiveText(s.Peers); text != "" {
-		if !rehearsal.Is(s.Incarnation) { // its drills are those of the cluster that it was restored from
-			text += drillText(s) + auditArchiveText(s.Peers)
+	fmt.Fprintf(w, "State     %s%s, %s, %s of %s%s\n", known, pluralize(s.Secrets, "secret"), pluralizeAs(s.Policies, "policy", "policies"), formatBytes(s.StateBytes), formatBytes(s.StateLimit), quotas)
+	fmt.Fprintf(w, "Keepers   %s, threshold %d\n", formatKeeperHealth(s.Keepers), s.Threshold)
+	if text := formatArchiveStatus(s.Peers); text != "" {
+		if !rehearsal.IsIncarnation(s.Incarnation) { // its drills are those of the cluster that it was restored from
+			text += formatDrillStatus(s) + formatAuditArchiveStatus(s.Peers)
 		}
 		fmt.Fprintf(w, "Archive   %s\n", text)
 	}
 	for _, a := range s.Alarms {
 		since := ""
 		if !a.Since.IsZero() {
-			since = "since " + shortTime(a.Since) + ": "
+			since = "since " + formatTime(a.Since) + ": "
 		}
 		fmt.Fprintf(w, "ALARM     %s%s\n", since, a.Detail)
 	}
-	fmt.Fprintf(w, "Version   %s; format level %d\n\n", versions(s.Peers), s.Level)
+	fmt.Fprintf(w, "Version   %s; format level %d\n\n", formatPeerVersions(s.Peers), s.FormatLevel)
 
 	rows := [][]string{{"PEER", "STATE", "SEALED", "TERM", "LAG", "AUDIT", "ALARM", "SVID UNTIL", "ADDRESS"}}
 	for _, p := range s.Peers {
@@ -231,9 +231,9 @@ func printStatus(w io.Writer, s types.Status) {
 			rows = append(rows, []string{p.ID, "unreachable", "-", "-", "-", "-", "-", "-", p.Address})
 			continue
 		}
-		state, auditState := stateText(p.State, p.Draining), strconv.FormatUint(p.AuditCount, 10)
+		state, auditState := formatPeerState(p.State, p.Draining), strconv.FormatUint(p.AuditCount, 10)
 		if !p.Voter {
-			state = stateText("learner", p.Draining)
+			state = formatPeerState("learner", p.Draining)
 			if p.State != "follower" {
 				state = p.State + " (learner)"
 			}
@@ -241,25 +241,25 @@ func printStatus(w io.Writer, s types.Status) {
 		if p.AuditFault != "" {
 			auditState = "FAULT"
 		}
-		rows = append(rows, []string{p.ID, state, yesNo(p.Sealed), strconv.FormatUint(p.Term, 10), lagText(p, s.Leader != ""), auditState, alarmsText(p), until(p.SVIDExpiry), p.Address})
+		rows = append(rows, []string{p.ID, state, formatYesNo(p.Sealed), strconv.FormatUint(p.Term, 10), formatLag(p, s.Leader != ""), auditState, formatAlarmCount(p), formatExpiry(p.SVIDExpiry), p.Address})
 	}
-	table(w, rows...)
+	printTable(w, rows...)
 	fmt.Fprintln(w)
 	rows = [][]string{{"KEEPER", "SHARE", "SET", "STATE", "LAST CONTACT"}}
 	for _, k := range s.Keepers {
 		rows = append(rows, keeperRow(k))
 	}
-	table(w, rows...)
-	printTroubles(w, s)
+	printTable(w, rows...)
+	printProblems(w, s)
 }
 
-// silent is the time since the last contact with the leader, in seconds, above which the table
+// staleContactSeconds is the time since the last contact with the leader, in seconds, above which the table
 // shows it. It is the default heartbeat.
-const silent = 0.5
+const staleContactSeconds = 0.5
 
-// lagText says how far p is behind the leader. It adds the time since the last contact if that
+// formatLag says how far p is behind the leader. It adds the time since the last contact if that
 // is long.
-func lagText(p types.PeerStatus, led bool) string {
+func formatLag(p types.PeerStatus, led bool) string {
 	text := strconv.FormatUint(p.Lag, 10)
 	if !led { // without a leader, the lag is unknown
 		text = "?"
@@ -267,22 +267,22 @@ func lagText(p types.PeerStatus, led bool) string {
 	switch {
 	case p.LastContact < 0:
 		return text + ", never"
-	case p.LastContact > silent:
+	case p.LastContact > staleContactSeconds:
 		return fmt.Sprintf("%s, %.1fs", text, p.LastContact)
 	}
 	return text
 }
 
-func alarmsText(p types.PeerStatus) string {
+func formatAlarmCount(p types.PeerStatus) string {
 	if len(p.Alarms) == 0 {
 		return "-"
 	}
 	return strconv.Itoa(len(p.Alarms)) // the details are below the table
 }
 
-// versions returns the releases of the peers that answer. If there are several, it adds the
+// formatPeerVersions returns the releases of the peers that answer. If there are several, it adds the
 // peers of each.
-func versions(peers []types.PeerStatus) string {
+func formatPeerVersions(peers []types.PeerStatus) string {
 	var list []string
 	who := map[string][]string{}
 	for _, p := range peers {
@@ -302,15 +302,15 @@ func versions(peers []types.PeerStatus) string {
 	return orDash(strings.Join(list, ", "))
 }
 
-func stateText(state string, draining bool) string {
+func formatPeerState(state string, draining bool) string {
 	if draining {
 		return state + ", draining"
 	}
 	return state
 }
 
-// leaderless says how to get a leader again. It begins with the steps that lose no data.
-func leaderless(s types.Status) string {
+// noLeaderAdvice says how to get a leader again. It begins with the steps that lose no data.
+func noLeaderAdvice(s types.Status) string {
 	voters, up := 0, 0
 	var down []string
 	for _, p := range s.Peers {
@@ -330,10 +330,10 @@ func leaderless(s types.Status) string {
 		up, voters, voters/2+1, strings.Join(down, ", "))
 }
 
-// printTroubles prints each problem once.
-func printTroubles(w io.Writer, s types.Status) {
+// printProblems prints each problem once.
+func printProblems(w io.Writer, s types.Status) {
 	if s.ClusterID != "" && s.Leader == "" && !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "removed" }) {
-		fmt.Fprintf(w, "\nno leader: %s\n", leaderless(s))
+		fmt.Fprintf(w, "\nno leader: %s\n", noLeaderAdvice(s))
 	}
 	var reasons []string
 	peers := map[string][]string{}
@@ -350,31 +350,31 @@ func printTroubles(w io.Writer, s types.Status) {
 	}
 	for _, p := range s.Peers {
 		for _, a := range p.Alarms {
-			fmt.Fprintf(w, "\n%s, alarm %s since %s: %s\n", p.ID, a.Kind, shortTime(a.Since), a.Detail)
+			fmt.Fprintf(w, "\n%s, alarm %s since %s: %s\n", p.ID, a.Kind, formatTime(a.Since), a.Detail)
 		}
 		if p.AuditFault != "" {
 			fmt.Fprintf(w, "\n%s, audit log: %s\n", p.ID, p.AuditFault)
 		}
-		if p.Damaged > 0 {
-			fmt.Fprintf(w, "\n%s cannot decrypt %s\n", p.ID, count(p.Damaged, "record"))
+		if p.DamagedRecords > 0 {
+			fmt.Fprintf(w, "\n%s cannot decrypt %s\n", p.ID, pluralize(p.DamagedRecords, "record"))
 		}
 	}
 	for _, k := range s.Keepers {
-		if k.Health != "good" && k.Health != "held" && k.Health != "empty" && k.Detail != "" && s.Initialised { // these states need no details
+		if k.Health != "good" && k.Health != "held" && k.Health != "empty" && k.Detail != "" && s.Initialized { // these states need no details
 			fmt.Fprintf(w, "\n%s: %s\n", k.Name, k.Detail)
 		}
 	}
 }
 
-// until formats a time within the next 24 hours without its date.
-func until(t time.Time) string {
+// formatExpiry formats a time within the next 24 hours without its date.
+func formatExpiry(t time.Time) string {
 	if time.Until(t) > 24*time.Hour {
-		return shortTime(t)
+		return formatTime(t)
 	}
 	return t.UTC().Format("15:04:05Z")
 }
 
-func leaderAnswers(s types.Status) bool {
+func isLeaderReachable(s types.Status) bool {
 	for _, p := range s.Peers {
 		if p.ID == s.Leader {
 			return p.Reachable
@@ -390,16 +390,16 @@ func orDash(s string) string {
 	return s
 }
 
-func yesNo(b bool) string {
+func formatYesNo(b bool) string {
 	if b {
 		return "yes"
 	}
 	return "no"
 }
 
-func count(n int, noun string) string { return countAs(n, noun, noun+"s") }
+func pluralize(n int, noun string) string { return pluralizeAs(n, noun, noun+"s") }
 
-func countAs(n int, one, many string) string {
+func pluralizeAs(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one
 	}

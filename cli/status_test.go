@@ -23,7 +23,7 @@ func TestPrintStatus(t *testing.T) {
 	}
 	sealed := func(p *types.PeerStatus) { p.Sealed, p.Reason = true, reason }
 	gone := func(p *types.PeerStatus) { p.Reachable, p.Sealed = false, true }
-	whole := types.Status{ClusterID: "c", Leader: "a", Initialised: true}
+	whole := types.Status{ClusterID: "c", Leader: "a", Initialized: true}
 	for _, c := range []struct {
 		name   string
 		peers  []types.PeerStatus
@@ -43,17 +43,17 @@ func TestPrintStatus(t *testing.T) {
 			[]string{"no leader: 1 of 3 voters answer, and 2 must: start b, c with the same settings and data directories as before, or mend the network between the peers. Nothing is lost by that.\n" +
 				"Only when those disks are permanently lost: 'spikectl cluster recover' goes on from one peer, and discards what the others had acknowledged beyond it"}},
 		{"a restore waits", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.Sealed, p.State, p.Reason = true, "forming", reason })},
-			func(s *types.Status) { s.ClusterID, s.Initialised, s.Leader = "", false, "" }, "being formed: all peers must be up for that", []string{"sealed: a: " + reason}},
-		{"removed", []types.PeerStatus{peer("a", nil), peer("b", func(p *types.PeerStatus) { p.State = "removed" })}, func(s *types.Status) { s.AskedPeer, s.Leader = "b", "" },
+			func(s *types.Status) { s.ClusterID, s.Initialized, s.Leader = "", false, "" }, "being formed: all peers must be up for that", []string{"sealed: a: " + reason}},
+		{"removed", []types.PeerStatus{peer("a", nil), peer("b", func(p *types.PeerStatus) { p.State = "removed" })}, func(s *types.Status) { s.RespondingPeer, s.Leader = "b", "" },
 			"b was removed from the cluster: stop it, or ask another", nil},
-		{"new, with a problem", []types.PeerStatus{peer("a", sealed)}, func(s *types.Status) { s.Initialised = false },
+		{"new, with a problem", []types.PeerStatus{peer("a", sealed)}, func(s *types.Status) { s.Initialized = false },
 			"waiting for its root key: run 'spikectl bootstrap'", []string{"sealed: a: " + reason}},
-		{"new", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.Sealed = true })}, func(s *types.Status) { s.Initialised = false }, "waiting for its root key: run 'spikectl bootstrap'", nil},
+		{"new", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.Sealed = true })}, func(s *types.Status) { s.Initialized = false }, "waiting for its root key: run 'spikectl bootstrap'", nil},
 		{"audit", []types.PeerStatus{peer("a", func(p *types.PeerStatus) { p.AuditFault = "broken" })}, nil,
 			"serving, with a fault in an audit log", []string{"a, audit log: broken"}},
 		{"alarm", []types.PeerStatus{peer("a", func(p *types.PeerStatus) {
 			p.Alarms = []types.Alarm{{Kind: "disk-stalls", Detail: "look at the disk", Since: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)}}
-		})}, nil, "serving", []string{"a, alarm disk-stalls since " + shortTime(time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)) + ": look at the disk"}},
+		})}, nil, "serving", []string{"a, alarm disk-stalls since " + formatTime(time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)) + ": look at the disk"}},
 		{"Keepers", []types.PeerStatus{peer("a", nil)}, func(s *types.Status) {
 			s.Keepers = []types.KeeperStatus{{Name: "k1", Health: "empty", Detail: "empty"}, {Name: "k2", Health: "unreachable", Detail: "refused"}}
 		}, "serving", []string{"k2: refused"}},
@@ -81,13 +81,13 @@ func TestPrintStatus(t *testing.T) {
 func TestPrintStatusOfSeveralStores(t *testing.T) {
 	t.Parallel()
 	since := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
-	text := printed(types.Status{Peers: []types.PeerStatus{{ID: "a", Archive: &types.ArchiveStatus{Active: true, Stores: []types.ArchiveStore{{Name: "s3://good"}, {Name: "s3://bad", Since: since}}}}}})
-	if want := "Archive   has everything; s3://bad lags since " + shortTime(since) + ","; !strings.Contains(text, want) {
+	text := renderStatus(types.Status{Peers: []types.PeerStatus{{ID: "a", Archive: &types.ArchiveStatus{Active: true, Backends: []types.ArchiveBackend{{Name: "s3://good"}, {Name: "s3://bad", LaggingSince: since}}}}}})
+	if want := "Archive   has everything; s3://bad lags since " + formatTime(since) + ","; !strings.Contains(text, want) {
 		t.Errorf("%q is not in %s", want, text)
 	}
 }
 
-func printed(s types.Status) string {
+func renderStatus(s types.Status) string {
 	var out bytes.Buffer
 	printStatus(&out, s)
 	return out.String()
@@ -96,7 +96,7 @@ func printed(s types.Status) string {
 // The complete status of five peers fits a page of 100 columns.
 func TestPrintStatusPage(t *testing.T) {
 	t.Parallel()
-	s := types.Status{ClusterID: "0123456789abcdef0123456789abcdef", Incarnation: 1, Leader: "nexus-1", Term: 1234, Level: 2, Initialised: true, Threshold: 2, Tolerance: 1,
+	s := types.Status{ClusterID: "0123456789abcdef0123456789abcdef", Incarnation: 1, Leader: "nexus-1", Term: 1234, FormatLevel: 2, Initialized: true, Threshold: 2, FailureTolerance: 1,
 		Secrets: 100000, Policies: 1, StateBytes: 300 << 20, StateLimit: 1 << 30,
 		Keepers: []types.KeeperStatus{{Name: "keeper-1", Index: 1, Health: "good"}, {Name: "keeper-2", Index: 2, Health: "good"}, {Name: "keeper-3", Index: 3, Health: "unreachable"}}}
 	expiry := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
@@ -119,8 +119,8 @@ func TestPrintStatusPage(t *testing.T) {
 	s.Peers = append(s.Peers, types.PeerStatus{ID: "nexus-5", Address: "10.20.30.44:8555", Voter: true, Sealed: true})
 	var out bytes.Buffer
 	printStatus(&out, s)
-	if s.Outdated, s.AskedPeer = true, "nexus-4"; !strings.Contains(printed(s), "\nState     not confirmed by a majority; nexus-4 had 100000 secrets, ") {
-		t.Error(printed(s))
+	if s.Stale, s.RespondingPeer = true, "nexus-4"; !strings.Contains(renderStatus(s), "\nState     not confirmed by a majority; nexus-4 had 100000 secrets, ") {
+		t.Error(renderStatus(s))
 	}
 	const want = `Cluster   0123456789abcdef0123456789abcdef, incarnation 1: serving, but not nexus-2, nexus-3, nexus-5
 Leader    nexus-1, term 1234; can lose 1 more peer

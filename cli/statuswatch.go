@@ -18,16 +18,16 @@ import (
 // watchStatus prints the status repeatedly until it is interrupted. Errors are printed and do
 // not end it, because users watch the status while peers are down.
 func watchStatus(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 0); err != nil {
+	if err := checkArgCount(c, 0, 0); err != nil {
 		return err
 	}
 	interval := c.Duration("interval")
 	if interval <= 0 {
-		return usage("--interval %s is not a time to wait", interval)
+		return usageErrorf("--interval %s is not a time to wait", interval)
 	}
-	patience := c.Duration("timeout")
+	timeout := c.Duration("timeout")
 	if !c.IsSet("timeout") {
-		patience, _ = time.ParseDuration(statusPatience)
+		timeout, _ = time.ParseDuration(statusTimeout)
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -35,16 +35,16 @@ func watchStatus(c *cli.Context, dial dialer) error {
 	}
 	screen := isTerminal(c.App.Writer)
 	for {
-		bounded, cancel := context.WithTimeout(ctx, patience)
+		bounded, cancel := context.WithTimeout(ctx, timeout)
 		status, err := cl.Status(bounded)
 		cancel()
 		if ctx.Err() != nil {
 			return nil
 		}
 		if err == nil {
-			err = local(draw(c, screen, status))
+			err = markLocal(drawStatus(c, screen, status))
 		} else {
-			err = lost(c, screen, err)
+			err = drawStatusError(c, screen, err)
 		}
 		if err != nil {
 			return err
@@ -57,9 +57,9 @@ func watchStatus(c *cli.Context, dial dialer) error {
 	}
 }
 
-// draw writes one status in a single write. On a terminal it replaces the previous one, and
+// drawStatus writes one status in a single write. On a terminal it replaces the previous one, and
 // otherwise follows it.
-func draw(c *cli.Context, screen bool, status types.Status) error {
+func drawStatus(c *cli.Context, screen bool, status types.Status) error {
 	var look bytes.Buffer
 	switch c.String("format") {
 	case "json":
@@ -74,34 +74,34 @@ func draw(c *cli.Context, screen bool, status types.Status) error {
 			return err
 		}
 	default:
-		fmt.Fprintf(&look, "%s\n\n", shortTime(time.Now()))
+		fmt.Fprintf(&look, "%s\n\n", formatTime(time.Now()))
 		printStatus(&look, status)
-		return page(c.App.Writer, screen, look.String())
+		return drawScreen(c.App.Writer, screen, look.String())
 	}
 	_, err := look.WriteTo(c.App.Writer)
 	return err
 }
 
-// lost reports a failed request: on the page, or on standard error.
-func lost(c *cli.Context, screen bool, why error) error {
-	text := fmt.Sprintf("%s\n\nno peer answers: %v\n", shortTime(time.Now()), why)
+// drawStatusError reports a failed request: on the page, or on standard error.
+func drawStatusError(c *cli.Context, screen bool, why error) error {
+	text := fmt.Sprintf("%s\n\nno peer answers: %v\n", formatTime(time.Now()), why)
 	if screen && c.String("format") == "table" {
-		return local(page(c.App.Writer, screen, text))
+		return markLocal(drawScreen(c.App.Writer, screen, text))
 	}
 	_, err := io.WriteString(c.App.ErrWriter, text)
-	return local(err)
+	return markLocal(err)
 }
 
-// page writes text to w. On a terminal, it replaces what is there, and cuts off what has no room.
-func page(w io.Writer, screen bool, text string) error {
+// drawScreen writes text to w. On a terminal, it replaces what is there, and cuts off what has no room.
+func drawScreen(w io.Writer, screen bool, text string) error {
 	if !screen {
 		_, err := io.WriteString(w, text+"\n")
 		return err
 	}
-	width, height := size(w)
-	lines := strings.Split(strings.TrimSuffix(visible(text), "\n"), "\n")
+	width, height := terminalSize(w)
+	lines := strings.Split(strings.TrimSuffix(escapeControlChars(text), "\n"), "\n")
 	if more := len(lines) - (height - 1); more > 0 {
-		lines = append(lines[:height-2], fmt.Sprintf("%s more: 'spikectl status' shows all", count(more+1, "line")))
+		lines = append(lines[:height-2], fmt.Sprintf("%s more: 'spikectl status' shows all", pluralize(more+1, "line")))
 	}
 	var out strings.Builder
 	out.WriteString("\x1b[H") // to the top
@@ -109,25 +109,25 @@ func page(w io.Writer, screen bool, text string) error {
 		if letters := []rune(line); len(letters) > width {
 			line = string(letters[:width-1]) + "…"
 		}
-		out.WriteString(painted(line) + "\x1b[K\n") // clears the rest of the line
+		out.WriteString(colorizeStatusLine(line) + "\x1b[K\n") // clears the rest of the line
 	}
 	out.WriteString("\x1b[J") // clears all lines below
-	return control(w, out.String())
+	return writeUnescaped(w, out.String())
 }
 
-// painted returns the line in green if it says that the cluster serves, and in red if it reports
+// colorizeStatusLine returns the line in green if it says that the cluster serves, and in red if it reports
 // trouble.
-func painted(line string) string {
-	colour := ""
+func colorizeStatusLine(line string) string {
+	color := ""
 	switch {
 	case os.Getenv("NO_COLOR") != "":
 	case strings.HasPrefix(line, "Cluster ") && strings.Contains(line, ": serving"):
-		colour = "32"
+		color = "32"
 	case strings.HasPrefix(line, "Cluster "), strings.HasPrefix(line, "ALARM "), strings.HasPrefix(line, "no peer answers"), strings.Contains(line, " unreachable "):
-		colour = "31"
+		color = "31"
 	}
-	if colour == "" {
+	if color == "" {
 		return line
 	}
-	return "\x1b[" + colour + "m" + line + "\x1b[m"
+	return "\x1b[" + color + "m" + line + "\x1b[m"
 }

@@ -21,8 +21,8 @@ import (
 // command successfully.
 func TestWatchStatus(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 3})
-	common := []string{"--address", c.Address(0), "--socket", c.Socket(nodetest.Role("superuser")), "--trust-root", nodetest.Domain, "--timeout", "1s"}
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 3})
+	common := []string{"--address", c.Address(0), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--trust-root", nodetest.TrustDomain, "--timeout", "1s"}
 	run := func(args ...string) (lines, said *bufio.Reader, drain, end func()) {
 		ctx, interrupt := context.WithCancel(context.Background())
 		r, w := io.Pipe()
@@ -90,15 +90,15 @@ func TestWatchStatus(t *testing.T) {
 }
 
 // On a terminal, each status replaces the previous one completely.
-func TestPage(t *testing.T) {
+func TestDrawScreen(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
-	if err := page(&out, true, "a\nb\n"); err != nil || out.String() != "\x1b[Ha\x1b[K\nb\x1b[K\n\x1b[J" {
+	if err := drawScreen(&out, true, "a\nb\n"); err != nil || out.String() != "\x1b[Ha\x1b[K\nb\x1b[K\n\x1b[J" {
 		t.Errorf("%q, %v", out.String(), err)
 	}
 	out.Reset()
 	long := "Cluster 1: serving " + strings.Repeat("ä", 100) + "\n" + strings.Repeat("x\n", 40)
-	if err := page(&out, true, long); err != nil {
+	if err := drawScreen(&out, true, long); err != nil {
 		t.Fatal(err)
 	}
 	lines := strings.Split(regexp.MustCompile(`\x1b\[[0-9]*[A-Za-z]`).ReplaceAllString(out.String(), ""), "\n")
@@ -106,7 +106,7 @@ func TestPage(t *testing.T) {
 		t.Errorf("%d lines, %q", len(lines), out.String())
 	}
 	out.Reset()
-	if err := page(&out, false, "a\n"); err != nil || out.String() != "a\n\n" {
+	if err := drawScreen(&out, false, "a\n"); err != nil || out.String() != "a\n\n" {
 		t.Errorf("%q, %v", out.String(), err)
 	}
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestVisible(t *testing.T) {
+func TestEscapeControlChars(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		"plain, ü, 漢字, \"quoted\" \\ and\ttabs\n": "plain, ü, 漢字, \"quoted\" \\ and\ttabs\n",
@@ -15,21 +15,21 @@ func TestVisible(t *testing.T) {
 		"user\u202egnp.exe":                       `user\u202egnp.exe`,
 		"half a rune \xe6\xbc":                    `half a rune \xe6\xbc`,
 	} {
-		if got := visible(text); got != want {
+		if got := escapeControlChars(text); got != want {
 			t.Errorf("%q is shown as %q, want %q", text, got, want)
 		}
 	}
 }
 
 // What goes to a terminal is made visible. What goes into a file stays as it is.
-func TestOnlyTerminalsAreScreened(t *testing.T) {
+func TestOnlyTerminalOutputIsEscaped(t *testing.T) {
 	t.Parallel()
 	file, err := os.Create(t.TempDir() + "/out")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	if screened(file) != file {
+	if escapeIfTerminal(file) != file {
 		t.Error("a file is taken for a terminal")
 	}
 	null, err := os.OpenFile(os.DevNull, os.O_WRONLY, 0)
@@ -37,13 +37,13 @@ func TestOnlyTerminalsAreScreened(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer null.Close()
-	if !isTerminal(screened(null)) { // a character device, like a terminal
+	if !isTerminal(escapeIfTerminal(null)) { // a character device, like a terminal
 		t.Error("a character device is not taken for a terminal")
 	}
-	if _, err := (terminal{file}).Write([]byte("a\x1b[2Jb")); err != nil {
+	if _, err := (terminalWriter{file}).Write([]byte("a\x1b[2Jb")); err != nil {
 		t.Fatal(err)
 	}
-	if err := control(terminal{file}, "\r"); err != nil {
+	if err := writeUnescaped(terminalWriter{file}, "\r"); err != nil {
 		t.Fatal(err)
 	}
 	if b, err := os.ReadFile(file.Name()); err != nil || string(b) != `a\x1b[2Jb`+"\r" {

@@ -18,37 +18,37 @@ import (
 
 // tour is the guided tour. It starts and kills real processes, and checks each of its claims.
 type tour struct {
-	cluster *devcluster.Supervisor
-	operate *client.Client   // asks any peer
-	peers   []*client.Client // peers[i] asks only nexus-(i+1)
-	written []string         // acknowledged value of each version
-	report  func(tourStep)
+	cluster       *devcluster.Supervisor
+	operator      *client.Client   // asks any peer
+	peers         []*client.Client // peers[i] asks only nexus-(i+1)
+	writtenValues []string         // acknowledged value of each version
+	report        func(tourStep)
 }
 
 type tourStep struct {
-	What    string  `json:"what"`
-	Seconds float64 `json:"seconds"`
-	took    time.Duration
+	Description string  `json:"what"`
+	Seconds     float64 `json:"seconds"`
+	took        time.Duration
 }
 
 const (
-	tourPath    = "demo/greeting"
-	tourKey     = "text"
-	stepTimeout = 60 * time.Second
+	tourPath        = "demo/greeting"
+	tourKey         = "text"
+	tourStepTimeout = 60 * time.Second
 )
 
-func (t *tour) walk(ctx context.Context, begin time.Time, wait time.Duration) error {
+func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) error {
 	up, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	status, err := t.cluster.BringUp(up)
 	if err != nil {
 		return err
 	}
-	shape := t.cluster.Shape()
+	shape := t.cluster.Layout()
 	if shape.Peers < 3 {
 		return errors.New("the cluster in this directory has fewer than 3 peers; the tour kills the leader and goes on")
 	}
-	t.report(tourStep{What: fmt.Sprintf("%d Nexus peers and %d Keepers run, each a process of its own; %s leads",
+	t.report(tourStep{Description: fmt.Sprintf("%d Nexus peers and %d Keepers run, each a process of its own; %s leads",
 		shape.Peers, shape.Keepers, status.Leader), took: time.Since(begin)})
 	for i := 0; i <= shape.Peers; i++ {
 		var only []int
@@ -61,16 +61,16 @@ func (t *tour) walk(ctx context.Context, begin time.Time, wait time.Duration) er
 		}
 		defer done()
 		if i == 0 {
-			t.operate = cl
+			t.operator = cl
 		} else {
 			t.peers = append(t.peers, cl)
 		}
 	}
-	if err := t.recall(ctx); err != nil {
+	if err := t.purgePreviousSecret(ctx); err != nil {
 		return err
 	}
-	for _, step := range []func(context.Context) (tourStep, error){t.followerWrites, t.leaderDies, t.leaderReturns, t.allDie} {
-		bounded, cancel := context.WithTimeout(ctx, stepTimeout)
+	for _, step := range []func(context.Context) (tourStep, error){t.writeThroughFollower, t.killLeader, t.restartOldLeader, t.killAndRestartAll} {
+		bounded, cancel := context.WithTimeout(ctx, tourStepTimeout)
 		begin := time.Now()
 		s, err := step(bounded)
 		cancel()
@@ -85,18 +85,18 @@ func (t *tour) walk(ctx context.Context, begin time.Time, wait time.Duration) er
 	return nil
 }
 
-// recall purges the secret of an earlier tour in the same directory.
-func (t *tour) recall(ctx context.Context) error {
-	answer, err := t.operate.List(ctx, types.ListRequest{Prefix: tourPath})
+// purgePreviousSecret purges the secret of an earlier tour in the same directory.
+func (t *tour) purgePreviousSecret(ctx context.Context) error {
+	answer, err := t.operator.List(ctx, types.ListRequest{Prefix: tourPath})
 	if err != nil || len(answer.Keys) == 0 {
 		return err
 	}
-	_, err = t.operate.Purge(ctx, tourPath)
+	_, err = t.operator.Purge(ctx, tourPath)
 	return err
 }
 
-func (t *tour) followerWrites(ctx context.Context) (s tourStep, err error) {
-	leader, err := t.leader(ctx)
+func (t *tour) writeThroughFollower(ctx context.Context) (s tourStep, err error) {
+	leader, err := t.awaitLeader(ctx)
 	if err != nil {
 		return s, err
 	}
@@ -110,11 +110,11 @@ func (t *tour) followerWrites(ctx context.Context) (s tourStep, err error) {
 			return s, err
 		}
 	}
-	return tourStep{What: fmt.Sprintf("a follower, %s, took a write, and every peer reads it", peerName(follower)), took: time.Since(begin)}, nil
+	return tourStep{Description: fmt.Sprintf("a follower, %s, took a write, and every peer reads it", peerName(follower)), took: time.Since(begin)}, nil
 }
 
-func (t *tour) leaderDies(ctx context.Context) (s tourStep, err error) {
-	leader, err := t.leader(ctx)
+func (t *tour) killLeader(ctx context.Context) (s tourStep, err error) {
+	leader, err := t.awaitLeader(ctx)
 	if err != nil {
 		return s, err
 	}
@@ -138,14 +138,14 @@ func (t *tour) leaderDies(ctx context.Context) (s tourStep, err error) {
 			return s, err
 		}
 	}
-	return tourStep{What: fmt.Sprintf("the leader, %s, was killed (SIGKILL); the others elected another, wrote and read", peerName(leader)), took: time.Since(begin)}, nil
+	return tourStep{Description: fmt.Sprintf("the leader, %s, was killed (SIGKILL); the others elected another, wrote and read", peerName(leader)), took: time.Since(begin)}, nil
 }
 
-func (t *tour) leaderReturns(ctx context.Context) (s tourStep, err error) {
+func (t *tour) restartOldLeader(ctx context.Context) (s tourStep, err error) {
 	var name string
 	var number int
 	for i := range t.peers {
-		if p := t.process(peerName(i)); p.State == process.Killed {
+		if p := t.processInfo(peerName(i)); p.State == process.Killed {
 			name, number = p.Name, i
 		}
 	}
@@ -153,25 +153,25 @@ func (t *tour) leaderReturns(ctx context.Context) (s tourStep, err error) {
 	if err := t.cluster.Start(name); err != nil {
 		return s, err
 	}
-	status, err := t.alike(ctx)
+	status, err := t.awaitConvergence(ctx)
 	if err != nil {
 		return s, fmt.Errorf("after %s was started again: %w", name, err)
 	}
 	if err := t.readBack(ctx, number); err != nil {
 		return s, err
 	}
-	return tourStep{What: fmt.Sprintf("%s was started again: unsealed by itself and caught up (index %d, state %.8s on all)",
+	return tourStep{Description: fmt.Sprintf("%s was started again: unsealed by itself and caught up (index %d, state %.8s on all)",
 		name, status.Peers[0].AppliedIndex, status.Peers[0].StateHash), took: time.Since(begin)}, nil
 }
 
-func (t *tour) allDie(ctx context.Context) (s tourStep, err error) {
+func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 	var wait sync.WaitGroup
 	for i := range t.peers {
 		wait.Go(func() { t.cluster.Kill(peerName(i)) }) // the result is checked below
 	}
 	wait.Wait()
 	for i := range t.peers {
-		if p := t.process(peerName(i)); p.State != process.Killed {
+		if p := t.processInfo(peerName(i)); p.State != process.Killed {
 			return s, fmt.Errorf("%s was to be killed and is %s", p.Name, p.State)
 		}
 	}
@@ -181,22 +181,22 @@ func (t *tour) allDie(ctx context.Context) (s tourStep, err error) {
 			return s, err
 		}
 	}
-	if _, err := t.alike(ctx); err != nil {
+	if _, err := t.awaitConvergence(ctx); err != nil {
 		return s, fmt.Errorf("after every peer was killed and started again: %w", err)
 	}
 	for i := range t.peers {
-		for v, want := range t.written {
+		for v, want := range t.writtenValues {
 			if err := t.readVersion(ctx, i, v+1, want); err != nil {
 				return s, err
 			}
 		}
 	}
-	return tourStep{What: fmt.Sprintf("all %d peers were killed at once and started again: unsealed by themselves, nothing is lost", len(t.peers)), took: time.Since(begin)}, nil
+	return tourStep{Description: fmt.Sprintf("all %d peers were killed at once and started again: unsealed by themselves, nothing is lost", len(t.peers)), took: time.Since(begin)}, nil
 }
 
 func peerName(i int) string { return fmt.Sprintf("nexus-%d", i+1) }
 
-func (t *tour) process(name string) process.Info {
+func (t *tour) processInfo(name string) process.Info {
 	for _, p := range t.cluster.Processes() {
 		if p.Name == name {
 			return p
@@ -205,10 +205,10 @@ func (t *tour) process(name string) process.Info {
 	return process.Info{Name: name}
 }
 
-// leader waits for a leader and returns its number.
-func (t *tour) leader(ctx context.Context) (leader int, err error) {
+// awaitLeader waits for a leader and returns its number.
+func (t *tour) awaitLeader(ctx context.Context) (leader int, err error) {
 	err = localcluster.Poll(ctx, func() error {
-		status, err := t.operate.Status(ctx)
+		status, err := t.operator.Status(ctx)
 		if err != nil {
 			return err
 		}
@@ -230,16 +230,16 @@ func (t *tour) write(ctx context.Context, i int) error {
 	if err != nil {
 		return fmt.Errorf("a write through %s: %w", peerName(i), err)
 	}
-	t.written = append(t.written, value)
-	if int(answer.Version) != len(t.written) {
-		return fmt.Errorf("a write through %s became version %d and should be %d", peerName(i), answer.Version, len(t.written))
+	t.writtenValues = append(t.writtenValues, value)
+	if int(answer.Version) != len(t.writtenValues) {
+		return fmt.Errorf("a write through %s became version %d and should be %d", peerName(i), answer.Version, len(t.writtenValues))
 	}
 	return nil
 }
 
 // readBack reads the latest version, through peer i only.
 func (t *tour) readBack(ctx context.Context, i int) error {
-	return t.readVersion(ctx, i, 0, t.written[len(t.written)-1])
+	return t.readVersion(ctx, i, 0, t.writtenValues[len(t.writtenValues)-1])
 }
 
 func (t *tour) readVersion(ctx context.Context, i, version int, want string) error {
@@ -253,10 +253,10 @@ func (t *tour) readVersion(ctx context.Context, i, version int, want string) err
 	return nil
 }
 
-// alike waits until all peers are up, unsealed, and have the same state.
-func (t *tour) alike(ctx context.Context) (status types.Status, err error) {
+// awaitConvergence waits until all peers are up, unsealed, and have the same state.
+func (t *tour) awaitConvergence(ctx context.Context) (status types.Status, err error) {
 	err = localcluster.Poll(ctx, func() (err error) {
-		if status, err = t.cluster.Serving(ctx, t.operate); err != nil {
+		if status, err = t.cluster.AwaitServing(ctx, t.operator); err != nil {
 			return err
 		}
 		first := status.Peers[0]

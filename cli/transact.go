@@ -28,11 +28,11 @@ func transactCommand() *cli.Command {
 At most 64 operations on as many secrets, with at most 1 MiB of values. "expectedVersion"
 is optional: the current version that the secret must have (0: none).`,
 		Flags:  []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask before destroying or purging"}},
-		Action: with(transact)}
+		Action: withClient(transact)}
 }
 
 func transact(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 1, 1); err != nil {
+	if err := checkArgCount(c, 1, 1); err != nil {
 		return err
 	}
 	request, err := readTransaction(c.Args().First(), c.App.Reader)
@@ -42,9 +42,9 @@ func transact(c *cli.Context, dial dialer) error {
 	for _, o := range request.Operations {
 		if o.Op == "destroy" || o.Op == "purge" {
 			if c.Args().First() == "-" && !c.Bool("yes") { // standard input is used up
-				return usage("The transaction destroys or purges. This cannot be undone: add --yes to do it")
+				return usageErrorf("The transaction destroys or purges. This cannot be undone: add --yes to do it")
 			}
-			if err := confirm(c, fmt.Sprintf("The transaction would %s %s, among others.", o.Op, o.Path)); err != nil {
+			if err := confirmIrreversible(c, fmt.Sprintf("The transaction would %s %s, among others.", o.Op, o.Path)); err != nil {
 				return err
 			}
 			break
@@ -58,7 +58,7 @@ func transact(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return show(c, answer, func(io.Writer) {
+	return printResult(c, answer, func(io.Writer) {
 		for _, o := range answer.Operations {
 			switch {
 			case o.Op == "put":
@@ -80,26 +80,26 @@ func readTransaction(name string, stdin io.Reader) (request types.TransactReques
 	if name != "-" {
 		file, err := os.Open(name)
 		if err != nil {
-			return request, usage("%w", err)
+			return request, usageErrorf("%w", err)
 		}
 		defer file.Close()
 		in, what = file, name
 	}
-	text, err := readBounded(in)
+	text, err := readLimited(in)
 	if err != nil {
-		return request, usage("%s: %w", what, err)
+		return request, usageErrorf("%s: %w", what, err)
 	}
 	var syntax *json.SyntaxError
 	if errors.As(json.Unmarshal([]byte(text), new(json.RawMessage)), &syntax) {
-		return request, usage("%s is not valid JSON, near byte %d", what, syntax.Offset)
+		return request, usageErrorf("%s is not valid JSON, near byte %d", what, syntax.Offset)
 	}
 	var refused *secret.Error
 	if errors.As(strictjson.Decode([]byte(text), &request), &refused) {
-		return request, usage("%s does not have the form of a transaction: %s; see 'spikectl secret transact --help'",
+		return request, usageErrorf("%s does not have the form of a transaction: %s; see 'spikectl secret transact --help'",
 			what, refused.Message)
 	}
 	if len(request.Operations) == 0 {
-		return request, usage("%s has no operations", what)
+		return request, usageErrorf("%s has no operations", what)
 	}
 	return request, nil
 }

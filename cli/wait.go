@@ -12,55 +12,55 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// waitPause is the pause between two attempts of --wait.
-const waitPause = time.Second
+// waitRetryInterval is the pause between two attempts of --wait.
+const waitRetryInterval = time.Second
 
-// waitFlag is the flag of a command whose step may take time. The command uses connectToWait and
+// waitFlag is the flag of a command whose step may take time. The command uses connectForWaitFlag and
 // waited.
 func waitFlag(until string) cli.Flag {
 	return &cli.DurationFlag{Name: "wait", Usage: "try again until " + until + ", for at most this `DURATION`"}
 }
 
-// connectToWait is connect, or with --wait connectForever, because then --timeout bounds each attempt
+// connectForWaitFlag is connect, or with --wait connectWithoutTimeout, because then --timeout bounds each attempt
 // and not the command.
-func connectToWait(c *cli.Context) (*client.Client, context.Context, func(), error) {
+func connectForWaitFlag(c *cli.Context) (*client.Client, context.Context, func(), error) {
 	switch wait := c.Duration("wait"); {
 	case wait < 0:
-		return nil, nil, nil, usage("--wait %s is not a time to wait", wait)
+		return nil, nil, nil, usageErrorf("--wait %s is not a time to wait", wait)
 	case wait > 0:
-		return connectForever(c)
+		return connectWithoutTimeout(c)
 	}
 	return connect(c)
 }
 
-// waited makes one attempt, and with --wait further ones until one is done. It returns the error of
+// retryUntilDone makes one attempt, and with --wait further ones until one is done. It returns the error of
 // the last attempt. An error that does not pass by itself ends it early.
-func waited(ctx context.Context, c *cli.Context, attempt func(context.Context) (done bool, err error)) error {
+func retryUntilDone(ctx context.Context, c *cli.Context, attempt func(context.Context) (done bool, err error)) error {
 	until := time.Now().Add(c.Duration("wait"))
 	for {
 		bounded, cancel := context.WithTimeout(ctx, c.Duration("timeout"))
 		done, err := attempt(bounded)
 		cancel()
-		if done || err != nil && !passes(err) || time.Now().Add(waitPause).After(until) {
+		if done || err != nil && !isTransient(err) || time.Now().Add(waitRetryInterval).After(until) {
 			return err
 		}
 		select {
 		case <-ctx.Done():
 			return err
-		case <-time.After(waitPause):
+		case <-time.After(waitRetryInterval):
 		}
 	}
 }
 
-// passes reports whether the error may disappear by itself.
-func passes(err error) bool {
+// isTransient reports whether the error may disappear by itself.
+func isTransient(err error) bool {
 	var e *secret.Error
 	if !errors.As(err, &e) {
 		return errors.Is(err, context.DeadlineExceeded)
 	}
 	switch e.Code {
-	case secret.CodeUnknown, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeSealed:
+	case secret.CodeOutcomeUnknown, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeSealed:
 		return true
 	}
-	return e.Reason == types.ReasonNotCaughtUp || e.Reason == types.ReasonChangeUnderWay
+	return e.Reason == types.ReasonNotCaughtUp || e.Reason == types.ReasonChangeInProgress
 }

@@ -24,11 +24,11 @@ The peers keep the newest changes only, since they got their keys. When those af
 --after are not kept any more, the exit status is 3: read anew what you need, then
 watch from the index of that answer.`,
 		Flags:  []cli.Flag{&cli.Uint64Flag{Name: "after", DefaultText: "from now on", Usage: "only what happened after this `INDEX`, which an answer of the cluster had; 0: since the beginning"}},
-		Action: over(connectForever, watchSecrets)}
+		Action: withConnection(connectWithoutTimeout, watchSecrets)}
 }
 
 func watchSecrets(c *cli.Context, dial dialer) error {
-	if err := arguments(c, 0, 1); err != nil {
+	if err := checkArgCount(c, 0, 1); err != nil {
 		return err
 	}
 	options := client.WatchOptions{Path: c.Args().First()}
@@ -48,7 +48,7 @@ func watchSecrets(c *cli.Context, dial dialer) error {
 	for {
 		var events []types.Event
 		if w == nil {
-			heard := noteQuietUntil(c, "")
+			heard := startSlowResponseNoticeUntil(c, "")
 			w, err = cl.Watch(ctx, options)
 			if heard(); err == nil {
 				fmt.Fprintf(c.App.ErrWriter, "watching from index %d on\n", w.Index())
@@ -76,22 +76,22 @@ func printEvents(c *cli.Context, events []types.Event) error {
 			encoder := json.NewEncoder(c.App.Writer)
 			encoder.SetEscapeHTML(false)
 			if err := encoder.Encode(e); err != nil {
-				return local(err)
+				return markLocal(err)
 			}
 		case "yaml":
 			if _, err := io.WriteString(c.App.Writer, "---\n"); err != nil {
-				return local(err)
+				return markLocal(err)
 			}
 			if err := printYAML(c.App.Writer, e); err != nil {
-				return local(err)
+				return markLocal(err)
 			}
 		default:
-			line := fmt.Sprintf("%d  %s  %-9s  %s", e.Index, shortTime(e.Time), e.Kind, e.Path)
+			line := fmt.Sprintf("%d  %s  %-9s  %s", e.Index, formatTime(e.Time), e.Kind, e.Path)
 			if len(e.Versions) > 0 {
 				line += "  version " + joinVersions(e.Versions)
 			}
 			if _, err := fmt.Fprintln(c.App.Writer, line); err != nil {
-				return local(err)
+				return markLocal(err)
 			}
 		}
 	}

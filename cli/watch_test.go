@@ -17,10 +17,10 @@ import (
 // cannot continue from its index, the command reports that with a separate exit status.
 func TestWatch(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 3})
-	su := c.Client(nodetest.Role("superuser"))
-	common := []string{"--address", strings.Join(c.Addresses(), ","), "--socket", c.Socket(nodetest.Role("superuser")), "--trust-root", nodetest.Domain}
-	put := func(path string) types.ChangeAnswer {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 3})
+	su := c.Client(nodetest.RolePath("superuser"))
+	common := []string{"--address", strings.Join(c.Addresses(), ","), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--trust-root", nodetest.TrustDomain}
+	put := func(path string) types.ChangeResponse {
 		t.Helper()
 		answer, err := su.Put(context.Background(), path, map[string]string{"k": "canary"}, nil)
 		if err != nil {
@@ -33,14 +33,14 @@ func TestWatch(t *testing.T) {
 		status := Main(ctx, append(common[:len(common):len(common)], args...), strings.NewReader(""), out, &errOut)
 		return status, errOut.String()
 	}
-	for format, want := range map[string]func(types.ChangeAnswer) []string{
-		"table": func(a types.ChangeAnswer) []string {
+	for format, want := range map[string]func(types.ChangeResponse) []string{
+		"table": func(a types.ChangeResponse) []string {
 			return []string{fmt.Sprintf("%d  ", a.Index), "  put        w/a  version 1"}
 		},
-		"json": func(a types.ChangeAnswer) []string {
+		"json": func(a types.ChangeResponse) []string {
 			return []string{fmt.Sprintf(`{"index":%d,"time":"`, a.Index), `"kind":"put","path":"w/a","versions":[1]}`}
 		},
-		"yaml": func(types.ChangeAnswer) []string { return []string{"---"} },
+		"yaml": func(types.ChangeResponse) []string { return []string{"---"} },
 	} {
 		from := put("other")
 		answer := put("w/a")
@@ -84,8 +84,8 @@ func TestWatch(t *testing.T) {
 		said   string
 		args   []string
 	}{
-		{ExitForgot, "start over", []string{"w/", "--after", "1"}},
-		{ExitForgot, "start over", []string{"w/", "--after", "0"}},
+		{ExitWatchExpired, "start over", []string{"w/", "--after", "1"}},
+		{ExitWatchExpired, "start over", []string{"w/", "--after", "0"}},
 		{ExitRemote, "take one from its own answers", []string{"w/", "--after", "1000000"}},
 		{ExitLocal, "too many arguments", []string{"a", "b"}},
 	} {

@@ -10,36 +10,36 @@ import (
 )
 
 // Snapshots describes the archive, its schedule and its last drills.
-func (c *Client) Snapshots(ctx context.Context) (answer types.SnapshotsAnswer, err error) {
-	return answer, c.call(ctx, http.MethodGet, types.RouteSnapshots, nil, &answer, "")
+func (c *Client) Snapshots(ctx context.Context) (response types.SnapshotsResponse, err error) {
+	return response, c.do(ctx, http.MethodGet, types.RouteSnapshots, nil, &response, "")
 }
 
 // SaveSnapshot saves the current state in the archive. It returns when the snapshot is saved,
 // or when ctx ends.
-func (c *Client) SaveSnapshot(ctx context.Context) (answer types.SnapshotAnswer, err error) {
-	q := types.ErrandRequest{ID: types.NewID()}
-	for !answer.Done && err == nil {
-		answer, err = read[types.SnapshotAnswer](ctx, c, types.RouteSnapshotSave, q)
+func (c *Client) SaveSnapshot(ctx context.Context) (response types.SnapshotResponse, err error) {
+	request := types.JobRequest{ID: types.NewID()}
+	for !response.Done && err == nil {
+		response, err = postRead[types.SnapshotResponse](ctx, c, types.RouteSnapshotSave, request)
 	}
-	return answer, err
+	return response, err
 }
 
 // DrillArchive makes a peer prove that the archive can be restored. It returns when the result
 // is recorded, or when ctx ends. If that peer stops in the meantime, another one starts the
 // drill again.
-func (c *Client) DrillArchive(ctx context.Context) (answer types.DrillAnswer, err error) {
-	q := types.ErrandRequest{ID: types.NewID()}
-	for !answer.Done && err == nil {
-		answer, err = read[types.DrillAnswer](ctx, c, types.RouteSnapshotDrill, q)
+func (c *Client) DrillArchive(ctx context.Context) (response types.DrillResponse, err error) {
+	request := types.JobRequest{ID: types.NewID()}
+	for !response.Done && err == nil {
+		response, err = postRead[types.DrillResponse](ctx, c, types.RouteSnapshotDrill, request)
 	}
-	return answer, err
+	return response, err
 }
 
-// errandAttempt is the longest time for one attempt of SaveSnapshot or DrillArchive.
-const errandAttempt = 25 * time.Second
+// jobAttemptTimeout is the longest time for one attempt of SaveSnapshot or DrillArchive.
+const jobAttemptTimeout = 25 * time.Second
 
 // ExportSnapshot returns the current state as a single-file archive of size bytes. The file is
 // complete if it ends with io.EOF. The caller must close it.
 func (c *Client) ExportSnapshot(ctx context.Context) (file io.ReadCloser, size int64, err error) {
-	return c.streamOf(ctx, types.RouteSnapshotExport, http.NoBody)
+	return c.openStreamWithSize(ctx, types.RouteSnapshotExport, http.NoBody)
 }

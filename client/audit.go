@@ -8,6 +8,6 @@ import (
 
 // SearchAudit returns one page of a search. Repeat the request with Next of the answer until that is
 // missing.
-func (c *Client) SearchAudit(ctx context.Context, q types.AuditSearchRequest) (types.AuditSearchAnswer, error) {
-	return read[types.AuditSearchAnswer](ctx, c, types.RouteAuditSearch, q)
+func (c *Client) SearchAudit(ctx context.Context, request types.AuditSearchRequest) (types.AuditSearchResponse, error) {
+	return postRead[types.AuditSearchResponse](ctx, c, types.RouteAuditSearch, request)
 }

@@ -8,7 +8,7 @@
 //
 //   - An error with the code secret.CodeUnavailable means "certainly not done".
 //   - A refused change ("not found", "conflict", "denied", …) is never made later.
-//   - If a change may or may not have been made, the code is secret.CodeUnknown.
+//   - If a change may or may not have been made, the code is secret.CodeOutcomeUnknown.
 package client
 
 import (
@@ -42,12 +42,12 @@ type Config struct {
 	// TLS is the configuration that presents the client's SVID and admits only Nexus peers: see
 	// identity.Source.Client.
 	TLS *tls.Config
-	// Attempt is the longest time for one attempt at one peer; 0 means 7 s. That is a little longer
+	// AttemptTimeout is the longest time for one attempt at one peer; 0 means 7 s. That is a little longer
 	// than a peer needs at most to report a failure.
-	Attempt time.Duration
-	// Patience is the longest time for all attempts of a call whose context has no deadline. 0
+	AttemptTimeout time.Duration
+	// Timeout is the longest time for all attempts of a call whose context has no deadline. 0
 	// means 30 s.
-	Patience time.Duration
+	Timeout time.Duration
 	// IndexReads selects reads of level "index". They are at least as new as every earlier answer
 	// to this Client, and the peer asks no others. The cluster's setting index_reads must allow
 	// them.
@@ -59,12 +59,12 @@ type Client struct {
 	cfg   Config
 	peers []string
 	http  *http.Client
-	// prefer is the peer to ask first: the last one that answered, or the next if that one no
+	// preferred is the peer to ask first: the last one that answered, or the next if that one no
 	// longer serves.
-	prefer atomic.Uint32
-	// seen is the highest index in any answer. Write ids contain it.
-	seen    atomic.Uint64
-	session session
+	preferred atomic.Uint32
+	// highestIndex is the highest index in any answer. Write ids contain it.
+	highestIndex atomic.Uint64
+	session      session
 }
 
 // New returns a Client. It connects at its first request.
@@ -72,11 +72,11 @@ func New(cfg Config) (*Client, error) {
 	if len(cfg.Addresses) == 0 {
 		return nil, secret.Invalid("addresses", "no peer is named; set SPIKE_NEXUS_API_URL or --address")
 	}
-	if cfg.Attempt <= 0 {
-		cfg.Attempt = 7 * time.Second
+	if cfg.AttemptTimeout <= 0 {
+		cfg.AttemptTimeout = 7 * time.Second
 	}
-	if cfg.Patience <= 0 {
-		cfg.Patience = 30 * time.Second
+	if cfg.Timeout <= 0 {
+		cfg.Timeout = 30 * time.Second
 	}
 	c := &Client{cfg: cfg}
 	for _, a := range cfg.Addresses {
@@ -94,7 +94,7 @@ func New(cfg Config) (*Client, error) {
 			MaxIdleConnsPerHost: 64,
 			IdleConnTimeout:     time.Minute,
 			// For streams, which end this wait themselves.
-			ExpectContinueTimeout: 2 * cfg.Attempt,
+			ExpectContinueTimeout: 2 * cfg.AttemptTimeout,
 		},
 		// Peers never redirect, so no redirect is followed.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -124,164 +124,164 @@ func (c *Client) Close() { c.http.CloseIdleConnections() }
 // Peers returns the addresses of the peers.
 func (c *Client) Peers() []string { return c.peers }
 
-// alter sends a change that needs no write id, because it may be repeated; see calls for maybe.
-func (c *Client) alter(ctx context.Context, route string, request any) (maybe bool, err error) {
+// postIdempotent sends a change that needs no write id, because it may be repeated; see calls for maybe.
+func (c *Client) postIdempotent(ctx context.Context, route string, request any) (maybeApplied bool, err error) {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return false, err
 	}
-	return c.calls(ctx, http.MethodPost, route, body, &struct{}{}, "", true)
+	return c.doWithRetry(ctx, http.MethodPost, route, body, &struct{}{}, "", true)
 }
 
-func read[A any](ctx context.Context, c *Client, route string, request any) (answer A, err error) {
+func postRead[A any](ctx context.Context, c *Client, route string, request any) (response A, err error) {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {
-		return answer, err
+		return response, err
 	}
-	return answer, c.call(ctx, http.MethodPost, route, body, &answer, "")
+	return response, c.do(ctx, http.MethodPost, route, body, &response, "")
 }
 
-func change[A any](ctx context.Context, c *Client, route string, request any) (answer A, err error) {
+func postWrite[A any](ctx context.Context, c *Client, route string, request any) (response A, err error) {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {
-		return answer, err
+		return response, err
 	}
-	ctx, cancel := c.patient(ctx)
+	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
-	if c.seen.Load() == 0 { // a retry needs an index that was received before the first attempt
-		if err := c.learn(ctx); err != nil {
-			return answer, err
+	if c.highestIndex.Load() == 0 { // a retry needs an index that was received before the first attempt
+		if err := c.fetchIndex(ctx); err != nil {
+			return response, err
 		}
 	}
-	return answer, c.call(ctx, http.MethodPost, route, body, &answer, c.newWriteID())
+	return response, c.do(ctx, http.MethodPost, route, body, &response, c.newWriteID())
 }
 
 // newWriteID returns a write id for a change of which nothing has been sent.
 func (c *Client) newWriteID() string {
 	var id [16]byte
 	rand.Read(id[:])
-	return hex.EncodeToString(id[:]) + "." + strconv.FormatUint(c.seen.Load(), 10)
+	return hex.EncodeToString(id[:]) + "." + strconv.FormatUint(c.highestIndex.Load(), 10)
 }
 
-func (c *Client) patient(ctx context.Context) (context.Context, context.CancelFunc) {
+func (c *Client) withDefaultTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, c.cfg.Patience)
+	return context.WithTimeout(ctx, c.cfg.Timeout)
 }
 
-// learn asks the peers until one has returned a published index.
-func (c *Client) learn(ctx context.Context) error {
+// fetchIndex asks the peers until one has returned a published index.
+func (c *Client) fetchIndex(ctx context.Context) error {
 	for try := 0; ; try++ {
 		peer := c.peers[try%len(c.peers)]
 		_, _, err := c.attempt(ctx, peer, http.MethodGet, types.RouteHealth, nil, "")
-		if c.seen.Load() > 0 {
+		if c.highestIndex.Load() > 0 {
 			return nil
 		}
 		if err == nil {
 			err = secret.Errorf(secret.CodeSealed, "no peer that was asked is unsealed")
 		}
-		if !pause(ctx, try, len(c.peers)) {
-			return unavailable(err)
+		if !waitBeforeRetry(ctx, try, len(c.peers)) {
+			return unavailableError(err)
 		}
 	}
 }
 
-// call tries the peers in turn until one gives a final answer.
-func (c *Client) call(ctx context.Context, method, route string, body []byte, answer any, writeID string) error {
-	_, err := c.calls(ctx, method, route, body, answer, writeID, writeID != "")
+// do tries the peers in turn until one gives a final answer.
+func (c *Client) do(ctx context.Context, method, route string, body []byte, response any, writeID string) error {
+	_, err := c.doWithRetry(ctx, method, route, body, response, writeID, writeID != "")
 	return err
 }
 
-// calls sends a request to one peer after another, until one answers or the time is up. changes says
+// doWithRetry sends a request to one peer after another, until one answers or the time is up. changes says
 // whether the request can change something. maybe reports whether it may have done so in an attempt
 // whose outcome is unknown.
-func (c *Client) calls(ctx context.Context, method, route string, body []byte, answer any, writeID string, changes bool) (maybe bool, _ error) {
-	ctx, cancel := c.patient(ctx)
+func (c *Client) doWithRetry(ctx context.Context, method, route string, body []byte, response any, writeID string, changes bool) (maybeApplied bool, _ error) {
+	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
-	var told, met error // last error of a peer, and last error of an attempt: both say more than a timeout
-	first := int(c.prefer.Load())
+	var peerErr, transportErr error // last error of a peer, and last error of an attempt: both say more than a timeout
+	first := int(c.preferred.Load())
 	for try := 0; ; try++ {
 		at := (first + try) % len(c.peers)
 		mark := ""
-		if maybe && writeID != "" {
+		if maybeApplied && writeID != "" {
 			mark = types.WriteIDRetry
 		}
 		status, got, err := c.attempt(ctx, c.peers[at], method, route, body, writeID+mark)
 		if err == nil && status == http.StatusOK {
 			if at != first {
-				c.prefer.Store(uint32(at))
+				c.preferred.Store(uint32(at))
 			}
-			if json.Unmarshal(got, answer) == nil {
-				return maybe, nil
+			if json.Unmarshal(got, response) == nil {
+				return maybeApplied, nil
 			}
 			err := secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 			if changes { // the change was probably made
-				return true, outcomeUnknown(err)
+				return true, outcomeUnknownError(err)
 			}
 			return false, err
 		}
 		if err == nil {
-			err = c.refusal(status, got)
-			told = err
+			err = c.responseError(status, got)
+			peerErr = err
 		} else {
-			maybe = maybe || changes && !errors.Is(err, errNotSent)
+			maybeApplied = maybeApplied || changes && !errors.Is(err, errNotSent)
 			if ctx.Err() == nil {
-				met = err
+				transportErr = err
 			}
 		}
 		switch secret.CodeOf(err) {
 		case secret.CodeForeignToken: // the cluster was restored, and the token is from before
-			c.session.lose()
-		case secret.CodeUnknown:
-			maybe = maybe || changes
-			if forgotten(err) {
-				return maybe, outcomeUnknown(err)
+			c.session.reset()
+		case secret.CodeOutcomeUnknown:
+			maybeApplied = maybeApplied || changes
+			if isWriteIDExpired(err) {
+				return maybeApplied, outcomeUnknownError(err)
 			}
 		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded:
 		case secret.CodeExpired: // the cluster applied many writes since the last call
-			if maybe {
-				return true, outcomeUnknown(err)
+			if maybeApplied {
+				return true, outcomeUnknownError(err)
 			}
 			writeID = c.newWriteID() // the answer contained a newer index
 		default:
 			if writeID == "" {
-				return maybe, err
+				return maybeApplied, err
 			}
-			if maybe && !settled(err) { // the refusal of this attempt says nothing about an earlier one
-				return true, outcomeUnknown(err)
+			if maybeApplied && !isSettled(err) { // the refusal of this attempt says nothing about an earlier one
+				return true, outcomeUnknownError(err)
 			}
 			return false, err
 		}
 		if !errors.Is(ctx.Err(), context.Canceled) { // the next call must not begin with a peer that does not serve
-			c.prefer.CompareAndSwap(uint32(at), uint32((at+1)%len(c.peers)))
+			c.preferred.CompareAndSwap(uint32(at), uint32((at+1)%len(c.peers)))
 		}
-		if !pause(ctx, try, len(c.peers)) {
-			err = cmp.Or(told, met, err)
-			if maybe {
-				return true, outcomeUnknown(err)
+		if !waitBeforeRetry(ctx, try, len(c.peers)) {
+			err = cmp.Or(peerErr, transportErr, err)
+			if maybeApplied {
+				return true, outcomeUnknownError(err)
 			}
-			return false, unavailable(err)
+			return false, unavailableError(err)
 		}
 	}
 }
 
-// briefest is the least time that a peer gets for an answer, if the caller has that much. The
+// minAttemptTimeout is the least time that a peer gets for an answer, if the caller has that much. The
 // status of a cluster with a dead peer takes a second.
-const briefest = 2 * time.Second
+const minAttemptTimeout = 2 * time.Second
 
-// lastTry is the least remaining time for another attempt. An attempt that ends without an
+// minRemainingTime is the least remaining time for another attempt. An attempt that ends without an
 // answer would put the outcome in doubt again.
-const lastTry = 500 * time.Millisecond
+const minRemainingTime = 500 * time.Millisecond
 
-// pause waits between attempts. It does not wait before every peer was asked once. Then the
+// waitBeforeRetry waits between attempts. It does not wait before every peer was asked once. Then the
 // waits grow up to 400 ms. It returns false if there is no time for another attempt.
-func pause(ctx context.Context, try, peers int) bool {
+func waitBeforeRetry(ctx context.Context, try, peers int) bool {
 	wait := time.Duration(0)
 	if try+1 >= peers {
 		wait = time.Duration(25<<min(try+1-peers, 4)) * time.Millisecond
 	}
-	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait+lastTry {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait+minRemainingTime {
 		return false
 	}
 	select {
@@ -292,42 +292,42 @@ func pause(ctx context.Context, try, peers int) bool {
 	}
 }
 
-// allowance returns how long a peer may work on a request before deadline. The rest is for its
+// serverTimeout returns how long a peer may work on a request before deadline. The rest is for its
 // answer to arrive.
-func allowance(deadline time.Time) time.Duration {
+func serverTimeout(deadline time.Time) time.Duration {
 	left := time.Until(deadline)
 	return max(left-min(left/4, time.Second), time.Millisecond)
 }
 
-const maxAnswer = 64 << 20
+const maxResponseBytes = 64 << 20
 
-func (c *Client) attempt(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, answer []byte, err error) {
-	limit := c.cfg.Attempt
+func (c *Client) attempt(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, response []byte, err error) {
+	limit := c.cfg.AttemptTimeout
 	if deadline, ok := ctx.Deadline(); ok && len(c.peers) > 1 { // leave time for another peer
-		limit = min(limit, max(briefest, time.Until(deadline)/2))
+		limit = min(limit, max(minAttemptTimeout, time.Until(deadline)/2))
 	}
 	switch route {
 	case types.RouteKeyRekey:
-		limit = max(limit, rekeyAttempt)
+		limit = max(limit, rekeyAttemptTimeout)
 	case types.RouteSnapshotSave, types.RouteSnapshotDrill:
-		limit = max(limit, errandAttempt)
+		limit = max(limit, jobAttemptTimeout)
 	}
-	return c.attemptWithin(ctx, limit, peer, method, route, body, writeID)
+	return c.attemptWithTimeout(ctx, limit, peer, method, route, body, writeID)
 }
 
-// attemptWithin asks one peer. If the SVID of the connection has ended, it asks once more on a new one.
-func (c *Client) attemptWithin(ctx context.Context, limit time.Duration, peer, method, route string, body []byte, writeID string) (status int, answer []byte, err error) {
+// attemptWithTimeout asks one peer. If the SVID of the connection has ended, it asks once more on a new one.
+func (c *Client) attemptWithTimeout(ctx context.Context, limit time.Duration, peer, method, route string, body []byte, writeID string) (status int, response []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	status, answer, err = c.exchange(ctx, peer, method, route, body, writeID)
-	if err == nil && status != http.StatusOK && c.refusal(status, answer).Reason == types.ReasonSVIDEnded {
-		return c.exchange(ctx, peer, method, route, body, writeID)
+	status, response, err = c.roundTrip(ctx, peer, method, route, body, writeID)
+	if err == nil && status != http.StatusOK && c.responseError(status, response).Reason == types.ReasonSVIDExpired {
+		return c.roundTrip(ctx, peer, method, route, body, writeID)
 	}
-	return status, answer, err
+	return status, response, err
 }
 
-// exchange sends one request and reads its answer.
-func (c *Client) exchange(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, answer []byte, err error) {
+// roundTrip sends one request and reads its answer.
+func (c *Client) roundTrip(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, data []byte, err error) {
 	var sent atomic.Bool // may have been sent; false without a connection
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
 	request, err := http.NewRequestWithContext(ctx, method, peer+route, bytes.NewReader(body))
@@ -337,7 +337,7 @@ func (c *Client) exchange(ctx context.Context, peer, method, route string, body 
 	if method == http.MethodPost {
 		request.Header.Set("Content-Type", "application/json")
 		if deadline, ok := ctx.Deadline(); ok && route != types.RouteSecretWatch { // a watch carries its own wait
-			request.Header.Set(types.HeaderTimeout, strconv.FormatInt(allowance(deadline).Milliseconds(), 10))
+			request.Header.Set(types.HeaderTimeout, strconv.FormatInt(serverTimeout(deadline).Milliseconds(), 10))
 		}
 	}
 	if writeID != "" {
@@ -348,27 +348,27 @@ func (c *Client) exchange(ctx context.Context, peer, method, route string, body 
 	}
 	token, since := c.session.token()
 	if token != "" && c.cfg.IndexReads && method == http.MethodPost && writeID == "" {
-		request.Header.Set(types.HeaderConsistency, types.AtIndex)
-		request.Header.Set(types.HeaderToken, token)
+		request.Header.Set(types.HeaderConsistency, types.ConsistencyIndex)
+		request.Header.Set(types.HeaderIndexToken, token)
 	}
 	response, err := c.http.Do(request)
 	if err != nil {
 		if !sent.Load() {
 			err = fmt.Errorf("%w: %w", errNotSent, err)
 		}
-		return 0, nil, describe(peer, err)
+		return 0, nil, transportError(peer, err)
 	}
 	defer response.Body.Close()
-	answer, err = io.ReadAll(io.LimitReader(response.Body, maxAnswer))
+	data, err = io.ReadAll(io.LimitReader(response.Body, maxResponseBytes))
 	if err != nil {
-		return 0, nil, describe(peer, err)
+		return 0, nil, transportError(peer, err)
 	}
 	if index, err := strconv.ParseUint(response.Header.Get(types.HeaderIndex), 10, 64); err == nil {
-		for seen := c.seen.Load(); index > seen && !c.seen.CompareAndSwap(seen, index); seen = c.seen.Load() {
+		for seen := c.highestIndex.Load(); index > seen && !c.highestIndex.CompareAndSwap(seen, index); seen = c.highestIndex.Load() {
 		}
 	}
 	if c.cfg.IndexReads && method == http.MethodPost && response.StatusCode != http.StatusServiceUnavailable {
-		c.session.answered(response.Header.Get(types.HeaderToken), since)
+		c.session.update(response.Header.Get(types.HeaderIndexToken), since)
 	}
-	return response.StatusCode, answer, nil
+	return response.StatusCode, data, nil
 }

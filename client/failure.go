@@ -16,34 +16,34 @@ const ReasonNoSuchHost = "no_such_host"
 // errNotSent marks attempts that ended before anything was sent.
 var errNotSent = errors.New("no connection")
 
-// refusal returns the error of an answer. The end of a connection's SVID is no denial for the caller,
+// responseError returns the error of an answer. The end of a connection's SVID is no denial for the caller,
 // whose SVID has usually been renewed since: the next attempt makes a new connection.
-func (c *Client) refusal(status int, body []byte) *secret.Error {
-	e := failure(status, body)
-	if e.Reason == types.ReasonSVIDEnded {
+func (c *Client) responseError(status int, body []byte) *secret.Error {
+	e := decodeError(status, body)
+	if e.Reason == types.ReasonSVIDExpired {
 		c.http.CloseIdleConnections() // they may have been made with the same SVID
 		e.Code = secret.CodeUnavailable
 	}
 	return e
 }
 
-// failure returns the error that the body of an answer describes.
-func failure(status int, body []byte) *secret.Error {
-	var native types.Failure
+// decodeError returns the error that the body of an answer describes.
+func decodeError(status int, body []byte) *secret.Error {
+	var native types.ErrorResponse
 	if json.Unmarshal(body, &native) == nil && native.Code != "" {
-		return &secret.Error{Code: native.Code, Message: native.Message, Reason: native.Reason, Current: native.Current, Readable: native.Readable, Operation: native.Operation, Settled: native.Settled}
+		return &secret.Error{Code: native.Code, Message: native.Message, Reason: native.Reason, Current: native.CurrentVersion, Readable: native.ReadableVersions, Operation: native.Operation, Settled: native.Settled}
 	}
 	var wire struct{ Err, Reason string }
 	if json.Unmarshal(body, &wire) == nil {
-		if code, ok := wireCodes[wire.Err]; ok {
+		if code, ok := spikeErrorCodes[wire.Err]; ok {
 			return &secret.Error{Code: code, Message: "the peer answered " + wire.Err, Reason: wire.Reason}
 		}
 	}
 	return &secret.Error{Code: secret.CodeInternal, Message: fmt.Sprintf("the peer answered with status %d", status)}
 }
 
-// describe returns the error for an attempt that got no answer.
-func describe(peer string, err error) error {
+// transportError returns the error for an attempt that got no answer.
+func transportError(peer string, err error) error {
 	var name *net.DNSError
 	if errors.As(err, &name) { // orchestrators may register the name later
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the name of the peer " + peer + " does not resolve", Reason: ReasonNoSuchHost, Cause: err}
@@ -51,9 +51,9 @@ func describe(peer string, err error) error {
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "the peer " + peer + " does not answer", Cause: err}
 }
 
-// unavailable returns the error for a call that no peer answered. If err already has a code, it is
+// unavailableError returns the error for a call that no peer answered. If err already has a code, it is
 // returned unchanged.
-func unavailable(err error) error {
+func unavailableError(err error) error {
 	var e *secret.Error
 	if errors.As(err, &e) {
 		return err
@@ -61,19 +61,19 @@ func unavailable(err error) error {
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "no peer of the cluster answered", Cause: err}
 }
 
-func outcomeUnknown(cause error) error {
-	return &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: cause}
+func outcomeUnknownError(cause error) error {
+	return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: cause}
 }
 
-// settled reports whether a refusal holds for all attempts of a change.
-func settled(err error) bool {
+// isSettled reports whether a refusal holds for all attempts of a change.
+func isSettled(err error) bool {
 	var e *secret.Error
 	return errors.As(err, &e) && e.Settled
 }
 
-// forgotten reports whether the cluster has forgotten the write id. Then no retry can find out
+// isWriteIDExpired reports whether the cluster has forgotten the write id. Then no retry can find out
 // whether the change was made.
-func forgotten(err error) bool {
+func isWriteIDExpired(err error) bool {
 	var e *secret.Error
 	return errors.As(err, &e) && e.Reason == secret.ReasonExpired
 }

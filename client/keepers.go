@@ -8,12 +8,12 @@ import (
 )
 
 // Keepers returns the latest known state of the Keepers.
-func (c *Client) Keepers(ctx context.Context) (answer types.KeepersAnswer, err error) {
-	return answer, c.call(ctx, http.MethodGet, types.RouteKeepers, nil, &answer, "")
+func (c *Client) Keepers(ctx context.Context) (response types.KeepersResponse, err error) {
+	return response, c.do(ctx, http.MethodGet, types.RouteKeepers, nil, &response, "")
 }
 
 // VerifyKeepers makes every Keeper prove its share now. It returns CodeSealed if no asked peer
 // is unsealed, because sealed peers cannot check the proofs.
-func (c *Client) VerifyKeepers(ctx context.Context) (types.KeepersAnswer, error) {
-	return read[types.KeepersAnswer](ctx, c, types.RouteKeepersVerify, struct{}{})
+func (c *Client) VerifyKeepers(ctx context.Context) (types.KeepersResponse, error) {
+	return postRead[types.KeepersResponse](ctx, c, types.RouteKeepersVerify, struct{}{})
 }

@@ -8,8 +8,8 @@ import (
 )
 
 // List returns one page of names. For the next one, set After to the last name of the page.
-func (c *Client) List(ctx context.Context, request types.ListRequest) (types.ListAnswer, error) {
-	return read[types.ListAnswer](ctx, c, types.RouteSecretList, request)
+func (c *Client) List(ctx context.Context, request types.ListRequest) (types.ListResponse, error) {
+	return postRead[types.ListResponse](ctx, c, types.RouteSecretList, request)
 }
 
 // Names returns all names that request selects. It fetches them page by page, so Limit only sets
@@ -34,8 +34,8 @@ func (c *Client) Names(ctx context.Context, request types.ListRequest) iter.Seq2
 
 // Pages returns the same names as Names, by pages. A watch from the Index of the first page misses
 // no change since.
-func (c *Client) Pages(ctx context.Context, request types.ListRequest) iter.Seq2[types.ListAnswer, error] {
-	return func(yield func(types.ListAnswer, error) bool) {
+func (c *Client) Pages(ctx context.Context, request types.ListRequest) iter.Seq2[types.ListResponse, error] {
+	return func(yield func(types.ListResponse, error) bool) {
 		for {
 			page, err := c.List(ctx, request)
 			if !yield(page, err) || err != nil || !page.More || len(page.Keys) == 0 {

@@ -13,19 +13,19 @@ import (
 // CodeConflict means that the cluster refuses the change at present. Its Reason and message say
 // why, and nothing was changed.
 func (c *Client) AddMember(ctx context.Context, id, address string) error {
-	_, err := c.alter(ctx, types.RouteMemberAdd, types.AddMemberRequest{ID: id, Address: address})
+	_, err := c.postIdempotent(ctx, types.RouteMemberAdd, types.AddMemberRequest{ID: id, Address: address})
 	return err
 }
 
 // PromoteMember makes a learner that has caught up a voter.
 func (c *Client) PromoteMember(ctx context.Context, id string) error {
-	_, err := c.alter(ctx, types.RouteMemberPromote, types.MemberRequest{ID: id})
+	_, err := c.postIdempotent(ctx, types.RouteMemberPromote, types.MemberRequest{ID: id})
 	return err
 }
 
 // DemoteMember makes a voter a learner.
 func (c *Client) DemoteMember(ctx context.Context, id string) error {
-	_, err := c.alter(ctx, types.RouteMemberDemote, types.MemberRequest{ID: id})
+	_, err := c.postIdempotent(ctx, types.RouteMemberDemote, types.MemberRequest{ID: id})
 	return err
 }
 
@@ -42,9 +42,9 @@ func (c *Client) ForceRemoveMember(ctx context.Context, id string) error {
 	return c.removeMember(ctx, types.MemberRequest{ID: id, Force: true})
 }
 
-func (c *Client) removeMember(ctx context.Context, q types.MemberRequest) error {
-	maybe, err := c.alter(ctx, types.RouteMemberRemove, q)
-	if maybe && secret.CodeOf(err) == secret.CodeNotFound {
+func (c *Client) removeMember(ctx context.Context, request types.MemberRequest) error {
+	maybeApplied, err := c.postIdempotent(ctx, types.RouteMemberRemove, request)
+	if maybeApplied && secret.CodeOf(err) == secret.CodeNotFound {
 		return nil // removed by an earlier attempt whose answer was lost
 	}
 	return err
@@ -53,7 +53,7 @@ func (c *Client) removeMember(ctx context.Context, q types.MemberRequest) error 
 // TransferLeadership makes the voter id the leader. If id is empty, any voter may become
 // leader.
 func (c *Client) TransferLeadership(ctx context.Context, id string) error {
-	_, err := c.alter(ctx, types.RouteMemberTransfer, types.MemberRequest{ID: id})
+	_, err := c.postIdempotent(ctx, types.RouteMemberTransfer, types.MemberRequest{ID: id})
 	return err
 }
 
@@ -61,12 +61,12 @@ func (c *Client) TransferLeadership(ctx context.Context, id string) error {
 // it still votes and replicates. The drain lasts until UndrainMember or a restart of the peer.
 // CodeConflict means that no other peer could serve.
 func (c *Client) DrainMember(ctx context.Context, id string) error {
-	_, err := c.alter(ctx, types.RouteMemberDrain, types.MemberRequest{ID: id})
+	_, err := c.postIdempotent(ctx, types.RouteMemberDrain, types.MemberRequest{ID: id})
 	return err
 }
 
 // UndrainMember ends the drain.
 func (c *Client) UndrainMember(ctx context.Context, id string) error {
-	_, err := c.alter(ctx, types.RouteMemberUndrain, types.MemberRequest{ID: id})
+	_, err := c.postIdempotent(ctx, types.RouteMemberUndrain, types.MemberRequest{ID: id})
 	return err
 }

@@ -17,28 +17,28 @@ import (
 // The removal of a peer that was never a member is an error.
 func TestRemovalIsRepeated(t *testing.T) {
 	t.Parallel()
-	repeated(t, types.RouteMemberRemove, http.StatusNotFound, secret.CodeNotFound, func(cl *client.Client) error {
+	checkRetryAfterLostResponse(t, types.RouteMemberRemove, http.StatusNotFound, secret.CodeNotFound, func(cl *client.Client) error {
 		return cl.RemoveMember(context.Background(), "n1")
 	})
 }
 
 // If the answer to an initialisation is lost, the next attempt finds that the cluster has its root
 // key. That is a success. The initialisation of a cluster that had one is an error.
-func TestInitialisationIsRepeated(t *testing.T) {
+func TestInitializationIsRepeated(t *testing.T) {
 	t.Parallel()
-	repeated(t, types.RouteInit, http.StatusConflict, secret.CodeConflict, func(cl *client.Client) error {
+	checkRetryAfterLostResponse(t, types.RouteInit, http.StatusConflict, secret.CodeConflict, func(cl *client.Client) error {
 		return cl.Init(context.Background(), types.InitRequest{})
 	})
 }
 
-// repeated does a call whose first attempt fails in several ways, and whose second attempt is
+// checkRetryAfterLostResponse does a call whose first attempt fails in several ways, and whose second attempt is
 // refused with the status and the code. The call must succeed if the first attempt may have.
-func repeated(t *testing.T, route string, status int, code secret.Code, call func(*client.Client) error) {
+func checkRetryAfterLostResponse(t *testing.T, route string, status int, code secret.Code, call func(*client.Client) error) {
 	for name, first := range map[string]func(http.ResponseWriter){
 		"none":      nil,
 		"cut off":   func(http.ResponseWriter) { panic(http.ErrAbortHandler) },
-		"unknown":   func(w http.ResponseWriter) { fail(w, http.StatusGatewayTimeout, secret.CodeUnknown) },
-		"not ready": func(w http.ResponseWriter) { fail(w, http.StatusServiceUnavailable, secret.CodeUnavailable) },
+		"unknown":   func(w http.ResponseWriter) { writeError(w, http.StatusGatewayTimeout, secret.CodeOutcomeUnknown) },
+		"not ready": func(w http.ResponseWriter) { writeError(w, http.StatusServiceUnavailable, secret.CodeUnavailable) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -51,7 +51,7 @@ func repeated(t *testing.T, route string, status int, code secret.Code, call fun
 					first(w)
 					return
 				}
-				fail(w, status, code)
+				writeError(w, status, code)
 			}))
 			defer server.Close()
 			cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
@@ -70,7 +70,7 @@ func repeated(t *testing.T, route string, status int, code secret.Code, call fun
 	}
 }
 
-func fail(w http.ResponseWriter, status int, code secret.Code) {
+func writeError(w http.ResponseWriter, status int, code secret.Code) {
 	w.WriteHeader(status)
-	json.NewEncoder(w).Encode(types.Failure{Code: code, Message: "as it is"})
+	json.NewEncoder(w).Encode(types.ErrorResponse{Code: code, Message: "as it is"})
 }

@@ -7,29 +7,29 @@ import (
 )
 
 // PutPolicy creates or replaces a policy.
-func (c *Client) PutPolicy(ctx context.Context, p types.Policy) (types.ChangeAnswer, error) {
+func (c *Client) PutPolicy(ctx context.Context, p types.Policy) (types.ChangeResponse, error) {
 	p.Created, p.Updated = nil, nil
-	return change[types.ChangeAnswer](ctx, c, types.RoutePolicyPut, p)
+	return postWrite[types.ChangeResponse](ctx, c, types.RoutePolicyPut, p)
 }
 
 // GetPolicy returns the policy of this name.
 func (c *Client) GetPolicy(ctx context.Context, name string) (types.Policy, error) {
-	return read[types.Policy](ctx, c, types.RoutePolicyGet, types.NameRequest{Name: name})
+	return postRead[types.Policy](ctx, c, types.RoutePolicyGet, types.PolicyNameRequest{Name: name})
 }
 
 // DeletePolicy removes a policy.
-func (c *Client) DeletePolicy(ctx context.Context, name string) (types.ChangeAnswer, error) {
-	return change[types.ChangeAnswer](ctx, c, types.RoutePolicyDelete, types.NameRequest{Name: name})
+func (c *Client) DeletePolicy(ctx context.Context, name string) (types.ChangeResponse, error) {
+	return postWrite[types.ChangeResponse](ctx, c, types.RoutePolicyDelete, types.PolicyNameRequest{Name: name})
 }
 
 // ListPolicies returns all policies.
 func (c *Client) ListPolicies(ctx context.Context) ([]types.Policy, error) {
-	answer, err := read[types.PoliciesAnswer](ctx, c, types.RoutePolicyList, struct{}{})
-	return answer.Policies, err
+	response, err := postRead[types.PoliciesResponse](ctx, c, types.RoutePolicyList, struct{}{})
+	return response.Policies, err
 }
 
 // Rights returns what an identity may do with a path. An empty id stands for the caller. Asking about
 // others takes the right to read policies.
-func (c *Client) Rights(ctx context.Context, id, path string) (types.RightsAnswer, error) {
-	return read[types.RightsAnswer](ctx, c, types.RoutePolicyCheck, types.RightsRequest{SPIFFEID: id, Path: path})
+func (c *Client) Rights(ctx context.Context, id, path string) (types.RightsResponse, error) {
+	return postRead[types.RightsResponse](ctx, c, types.RoutePolicyCheck, types.RightsRequest{SPIFFEID: id, Path: path})
 }

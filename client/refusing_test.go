@@ -36,7 +36,7 @@ func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 					panic(http.ErrAbortHandler)
 				}
 				w.WriteHeader(http.StatusForbidden)
-				_ = json.NewEncoder(w).Encode(types.Failure{Code: again, Settled: test.settled})
+				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: again, Settled: test.settled})
 			}))
 			defer server.Close()
 			cl, err := client.New(client.Config{Addresses: []string{server.URL}, TLS: server.Client().Transport.(*http.Transport).TLSClientConfig})
@@ -46,7 +46,7 @@ func TestARefusalSaysNothingOfAnEarlierAttempt(t *testing.T) {
 			defer cl.Close()
 			want := again
 			if test.lost && !test.settled {
-				want = secret.CodeUnknown
+				want = secret.CodeOutcomeUnknown
 			}
 			if _, err := cl.Put(t.Context(), "a/b", map[string]string{"v": "x"}, nil); secret.CodeOf(err) != want {
 				t.Errorf("%s, %+v: %v, want %s", again, test, err, want)
@@ -68,7 +68,7 @@ func TestAnswerThatIsNotUnderstood(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer cl.Close()
-	if _, err := cl.Put(t.Context(), "a/b", map[string]string{"v": "x"}, nil); secret.CodeOf(err) != secret.CodeUnknown {
+	if _, err := cl.Put(t.Context(), "a/b", map[string]string{"v": "x"}, nil); secret.CodeOf(err) != secret.CodeOutcomeUnknown {
 		t.Error("a change:", err)
 	}
 	if _, err := cl.Metadata(t.Context(), "a/b"); secret.CodeOf(err) != secret.CodeInternal {
@@ -97,10 +97,10 @@ func TestExpiredWriteID(t *testing.T) {
 				panic(http.ErrAbortHandler)
 			case lost:
 				w.WriteHeader(http.StatusGatewayTimeout)
-				_ = json.NewEncoder(w).Encode(types.Failure{Code: secret.CodeUnknown, Reason: secret.ReasonExpired})
+				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: secret.CodeOutcomeUnknown, Reason: secret.ReasonExpired})
 			case strings.HasSuffix(id, ".7"):
 				w.WriteHeader(http.StatusGatewayTimeout)
-				_ = json.NewEncoder(w).Encode(types.Failure{Code: secret.CodeExpired})
+				_ = json.NewEncoder(w).Encode(types.ErrorResponse{Code: secret.CodeExpired})
 			default:
 				_, _ = w.Write([]byte(`{"version":1}`))
 			}
@@ -113,7 +113,7 @@ func TestExpiredWriteID(t *testing.T) {
 		defer cl.Close()
 		want := secret.Code("")
 		if lost {
-			want = secret.CodeUnknown
+			want = secret.CodeOutcomeUnknown
 		}
 		_, err = cl.Put(t.Context(), "a/b", map[string]string{"v": "x"}, nil)
 		if secret.CodeOf(err) != want || len(ids) != 2 || lost == strings.HasSuffix(ids[1], ".300000") {

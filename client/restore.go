@@ -16,71 +16,71 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// maxRestoreLine bounds a line of the answer, in bytes. A plan with the longest names fits.
-const maxRestoreLine = 64 << 20
+// maxRestoreEventBytes bounds a line of the answer, in bytes. A plan with the longest names fits.
+const maxRestoreEventBytes = 64 << 20
 
 // RestoreArchive plans a restore, or carries out a plan. progress, if not nil, receives the
 // progress.
 //
 // If a peer fails, the Client asks another one. A restore is never carried out twice under the
 // same code. CodeConflict means that the restore is impossible now, or that the plan is
-// outdated. Its Reason and message say more, and nothing was changed. After CodeUnknown, repeat
+// outdated. Its Reason and message say more, and nothing was changed. After CodeOutcomeUnknown, repeat
 // the call with the same code.
 //
 // With Only, the code is outdated once a selected secret has changed, also by the restore itself. Such
-// a restore may stop halfway, with the Reason "restore_incomplete" or with CodeUnknown. A new plan then
+// a restore may stop halfway, with the Reason "restore_incomplete" or with CodeOutcomeUnknown. A new plan then
 // has the rest.
-func (c *Client) RestoreArchive(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (types.RestorePlan, error) {
-	body, err := secret.EncodeJSON(q)
+func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (types.RestorePlan, error) {
+	body, err := secret.EncodeJSON(request)
 	if err != nil {
 		return types.RestorePlan{}, err
 	}
 	if progress == nil {
-		progress = func(types.RestoreLine) {}
+		progress = func(types.RestoreEvent) {}
 	}
-	patient, cancel := context.WithTimeout(ctx, c.cfg.Patience) // only for finding a peer that accepts it
+	retryCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout) // only for finding a peer that accepts it
 	defer cancel()
-	maybe, next := false, "ask again with the same code, which says whether it was done"
-	if q.Only != nil {
+	maybeApplied, next := false, "ask again with the same code, which says whether it was done"
+	if request.Only != nil {
 		next = "make a new plan, which shows what is left to do"
 	}
 	for try := 0; ; try++ {
-		peer := c.peers[(int(c.prefer.Load())+try)%len(c.peers)]
-		plan, taken, err := c.restoreArchive(ctx, peer, body, progress)
+		peer := c.peers[(int(c.preferred.Load())+try)%len(c.peers)]
+		plan, accepted, err := c.attemptRestore(ctx, peer, body, progress)
 		if err == nil {
 			return plan, nil
 		}
 		if e := (*secret.Error)(nil); errors.As(err, &e) && e.Reason == "restore_incomplete" {
 			return plan, err // its writes have outdated the code
 		}
-		maybe = maybe || q.Confirm != "" && taken || secret.CodeOf(err) == secret.CodeUnknown
+		maybeApplied = maybeApplied || request.Confirm != "" && accepted || secret.CodeOf(err) == secret.CodeOutcomeUnknown
 		switch secret.CodeOf(err) {
-		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeUnknown:
+		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded, secret.CodeOutcomeUnknown:
 		case secret.CodeConflict:
-			if maybe { // this peer changed nothing, but an earlier one may still do so
-				err = &secret.Error{Code: secret.CodeUnknown, Cause: err,
+			if maybeApplied { // this peer changed nothing, but an earlier one may still do so
+				err = &secret.Error{Code: secret.CodeOutcomeUnknown, Cause: err,
 					Message: "the outcome is unknown: another peer was at work on it and did not say how it ended; " + next}
 			}
 			return plan, err
 		default:
 			return plan, err
 		}
-		if ctx.Err() != nil || !pause(patient, try, len(c.peers)) {
-			if maybe {
-				err = &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: " + next, Cause: err}
+		if ctx.Err() != nil || !waitBeforeRetry(retryCtx, try, len(c.peers)) {
+			if maybeApplied {
+				err = &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: " + next, Cause: err}
 			}
-			return plan, unavailable(err)
+			return plan, unavailableError(err)
 		}
 	}
 }
 
-// restoreArchive asks one peer. taken reports that the peer may have begun but did not report
+// attemptRestore asks one peer. taken reports that the peer may have begun but did not report
 // the outcome.
-func (c *Client) restoreArchive(ctx context.Context, peer string, body []byte, progress func(types.RestoreLine)) (plan types.RestorePlan, taken bool, err error) {
+func (c *Client) attemptRestore(ctx context.Context, peer string, body []byte, progress func(types.RestoreEvent)) (plan types.RestorePlan, accepted bool, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	silent := time.AfterFunc(stalled, func() { cancel(errStalled) })
-	defer silent.Stop()
+	watchdog := time.AfterFunc(stallTimeout, func() { cancel(errStalled) })
+	defer watchdog.Stop()
 	var sent atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, peer+types.RouteSnapshotRestore, bytes.NewReader(body))
@@ -91,29 +91,29 @@ func (c *Client) restoreArchive(ctx context.Context, peer string, body []byte, p
 	request.GetBody = nil
 	response, err := c.http.Do(request)
 	if err != nil {
-		return plan, sent.Load(), describe(peer, err)
+		return plan, sent.Load(), transportError(peer, err)
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
 		message, err := io.ReadAll(io.LimitReader(response.Body, 1<<20))
 		if err != nil {
-			return plan, true, describe(peer, err)
+			return plan, true, transportError(peer, err)
 		}
-		return plan, false, c.refusal(response.StatusCode, message)
+		return plan, false, c.responseError(response.StatusCode, message)
 	}
 	lines := bufio.NewScanner(response.Body)
-	lines.Buffer(nil, maxRestoreLine)
+	lines.Buffer(nil, maxRestoreEventBytes)
 	for lines.Scan() {
-		silent.Reset(stalled)
-		var line types.RestoreLine
+		watchdog.Reset(stallTimeout)
+		var line types.RestoreEvent
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
 			return plan, true, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 		}
 		switch {
 		case line.Plan != nil:
 			return *line.Plan, false, nil
-		case line.Failure != nil:
-			f := line.Failure
+		case line.Error != nil:
+			f := line.Error
 			return plan, false, &secret.Error{Code: f.Code, Message: f.Message, Reason: f.Reason}
 		}
 		progress(line)
@@ -121,5 +121,5 @@ func (c *Client) restoreArchive(ctx context.Context, peer string, body []byte, p
 	if err = lines.Err(); err == nil {
 		err = errors.New("the answer ended early")
 	}
-	return plan, true, describe(peer, err)
+	return plan, true, transportError(peer, err)
 }

@@ -10,10 +10,10 @@ import (
 
 // Init gives a new cluster its root key. It retries until the cluster answers. A cluster that had
 // its root key before the first attempt refuses it with CodeConflict.
-func (c *Client) Init(ctx context.Context, q types.InitRequest) error {
-	maybe, err := c.alter(ctx, types.RouteInit, q)
+func (c *Client) Init(ctx context.Context, request types.InitRequest) error {
+	maybeApplied, err := c.postIdempotent(ctx, types.RouteInit, request)
 	var e *secret.Error
-	if maybe && errors.As(err, &e) && e.Code == secret.CodeConflict && e.Reason == "" {
+	if maybeApplied && errors.As(err, &e) && e.Code == secret.CodeConflict && e.Reason == "" {
 		return nil // initialised by an earlier attempt whose answer was lost
 	}
 	return err
@@ -26,40 +26,40 @@ func (c *Client) Init(ctx context.Context, q types.InitRequest) error {
 // CodeConflict means that the cluster could not be opened again afterwards. Nothing was changed
 // then.
 func (c *Client) Seal(ctx context.Context, peer string) error {
-	_, err := c.alter(ctx, types.RouteSeal, types.SealRequest{Peer: peer})
+	_, err := c.postIdempotent(ctx, types.RouteSeal, types.SealRequest{Peer: peer})
 	return err
 }
 
 // ForceSeal is Seal, even if it destroys the last copy of the keys, and so all secrets.
 func (c *Client) ForceSeal(ctx context.Context, peer string) error {
-	_, err := c.alter(ctx, types.RouteSeal, types.SealRequest{Peer: peer, Force: true})
+	_, err := c.postIdempotent(ctx, types.RouteSeal, types.SealRequest{Peer: peer, Force: true})
 	return err
 }
 
 // Unseal allows the peers, or only the peer that is named, to have their keys again. They fetch
 // them from the Keepers. Unseal may be repeated.
 func (c *Client) Unseal(ctx context.Context, peer string) error {
-	_, err := c.alter(ctx, types.RouteUnseal, types.SealRequest{Peer: peer})
+	_, err := c.postIdempotent(ctx, types.RouteUnseal, types.SealRequest{Peer: peer})
 	return err
 }
 
 // Recover returns all shares of the root key, each encrypted to one of the recipients.
 func (c *Client) Recover(ctx context.Context, r types.RecoverRequest) ([]types.RecoveryFile, error) {
-	answer, err := read[types.RecoverAnswer](ctx, c, types.RouteRecover, r)
-	return answer.Files, err
+	response, err := postRead[types.RecoverResponse](ctx, c, types.RouteRecover, r)
+	return response.Files, err
 }
 
 // RecoveryWritten reports to the cluster that the files of all shares of a set are on disk.
-// shareSet is the set's id in hex. The files contain it. CodeConflict means that the set is no
+// shareSetFromProto is the set's id in hex. The files contain it. CodeConflict means that the set is no
 // longer current, so its files are useless.
 func (c *Client) RecoveryWritten(ctx context.Context, shareSet string) error {
-	_, err := c.alter(ctx, types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: shareSet})
+	_, err := c.postIdempotent(ctx, types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: shareSet})
 	return err
 }
 
 // Restore submits one share. CodeInvalid means that the share is refused; see the error's
 // Reason. Shares submitted earlier still count. If an answer is lost, the share is submitted
 // again, and may be refused as a duplicate.
-func (c *Client) Restore(ctx context.Context, r types.RestoreRequest) (types.RestoreAnswer, error) {
-	return read[types.RestoreAnswer](ctx, c, types.RouteRestore, r)
+func (c *Client) Restore(ctx context.Context, r types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+	return postRead[types.SubmitShareResponse](ctx, c, types.RouteRestore, r)
 }

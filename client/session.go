@@ -13,37 +13,37 @@ import (
 // answer. So the session drops its token, and ignores the tokens of attempts that began before.
 // Until a new token arrives, reads are linearizable.
 type session struct {
-	mu     sync.Mutex // guards the fields below
-	text   string     // token with the highest index; "": none
-	index  uint64
-	losses int // number of answers without a token
+	mu         sync.Mutex // guards the fields below
+	indexToken string     // token with the highest index; "": none
+	index      uint64
+	resets     int // number of answers without a token
 }
 
 // token returns the token for a read, or "". since must be given to answered after the attempt.
 func (s *session) token() (text string, since int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.text, s.losses
+	return s.indexToken, s.resets
 }
 
-// answered takes the token of an answer. since is the value that token returned before the
+// update takes the token of an answer. since is the value that token returned before the
 // attempt.
-func (s *session) answered(text string, since int) {
+func (s *session) update(text string, since int) {
 	b, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil || len(b) < 33 {
-		s.lose()
+		s.reset()
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if index := binary.BigEndian.Uint64(b[25:]); since == s.losses && (s.text == "" || index > s.index) {
-		s.text, s.index = text, index
+	if index := binary.BigEndian.Uint64(b[25:]); since == s.resets && (s.indexToken == "" || index > s.index) {
+		s.indexToken, s.index = text, index
 	}
 }
 
-// lose drops the token.
-func (s *session) lose() {
+// reset drops the token.
+func (s *session) reset() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.text, s.losses = "", s.losses+1
+	s.indexToken, s.resets = "", s.resets+1
 }

@@ -23,18 +23,18 @@ func TestSession(t *testing.T) {
 		return since
 	}
 	early := holds("")
-	s.answered(token(7), early)
-	s.answered(token(5), early)
+	s.update(token(7), early)
+	s.update(token(5), early)
 	holds(token(7))
-	s.answered("", early) // for example, a change at index 8
+	s.update("", early) // for example, a change at index 8
 	late := holds("")
-	s.answered(token(7), early)
+	s.update(token(7), early)
 	holds("")
-	s.answered(token(9), late)
+	s.update(token(9), late)
 	holds(token(9))
-	s.answered("no token", late)
+	s.update("no token", late)
 	holds("")
-	s.lose()
+	s.reset()
 	if holds("") == late {
 		t.Error("an attempt from before the loss counts")
 	}

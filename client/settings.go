@@ -9,10 +9,10 @@ import (
 
 // Settings reads the settings of the cluster.
 func (c *Client) Settings(ctx context.Context) (settings types.Settings, err error) {
-	return settings, c.call(ctx, http.MethodGet, types.RouteSettings, nil, &settings, "")
+	return settings, c.do(ctx, http.MethodGet, types.RouteSettings, nil, &settings, "")
 }
 
 // PutSettings changes the settings that are not nil in settings.
 func (c *Client) PutSettings(ctx context.Context, settings types.SettingsRequest) (types.Settings, error) {
-	return change[types.Settings](ctx, c, types.RouteSettingsPut, settings)
+	return postWrite[types.Settings](ctx, c, types.RouteSettingsPut, settings)
 }

@@ -19,33 +19,33 @@ func TestSilentPeer(t *testing.T) {
 	t.Parallel()
 	release := make(chan struct{})
 	var asked atomic.Int32
-	silent := httptest.NewTLSServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+	watchdog := httptest.NewTLSServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		asked.Add(1)
 		<-release
 	}))
-	defer silent.Close()
+	defer watchdog.Close()
 	defer close(release)
 	lively := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(`{"keys":["a"]}`)) }))
 	defer lively.Close()
-	config := silent.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
+	config := watchdog.Client().Transport.(*http.Transport).TLSClientConfig.Clone()
 	config.RootCAs = nil
 	config.InsecureSkipVerify = true // the test has two authorities
-	cl, err := client.New(client.Config{Addresses: []string{silent.URL, lively.URL}, TLS: config})
+	cl, err := client.New(client.Config{Addresses: []string{watchdog.URL, lively.URL}, TLS: config})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
 		limit, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-		answer, err := cl.List(limit, types.ListRequest{})
+		response, err := cl.List(limit, types.ListRequest{})
 		cancel()
-		if err != nil || len(answer.Keys) != 1 {
-			t.Fatalf("%v, %v", answer, err)
+		if err != nil || len(response.Keys) != 1 {
+			t.Fatalf("%v, %v", response, err)
 		}
 	}
 	if n := asked.Load(); n != 1 {
 		t.Errorf("the silent peer was asked %d times", n)
 	}
-	alone, err := client.New(client.Config{Addresses: []string{silent.URL, lively.URL}, TLS: config, Attempt: time.Hour})
+	alone, err := client.New(client.Config{Addresses: []string{watchdog.URL, lively.URL}, TLS: config, AttemptTimeout: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +80,7 @@ func TestRestoreThatWasLost(t *testing.T) {
 		confirm string
 		want    secret.Code
 	}{
-		{[]string{lost.URL, refuses.URL}, "1-2-aa", secret.CodeUnknown},
+		{[]string{lost.URL, refuses.URL}, "1-2-aa", secret.CodeOutcomeUnknown},
 		{[]string{lost.URL, refuses.URL}, "", secret.CodeConflict}, // a plan
 		{[]string{refuses.URL, lost.URL}, "1-2-aa", secret.CodeConflict},
 	} {

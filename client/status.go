@@ -13,12 +13,12 @@ import (
 // a peer without a leader may be stale, and a removed peer still reports the previous members.
 func (c *Client) Status(ctx context.Context) (types.Status, error) {
 	var status types.Status
-	if err := c.call(ctx, http.MethodGet, types.RouteStatus, nil, &status, ""); err != nil || status.Leader != "" {
+	if err := c.do(ctx, http.MethodGet, types.RouteStatus, nil, &status, ""); err != nil || status.Leader != "" {
 		return status, err
 	}
-	ctx, cancel := c.patient(ctx)
+	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
-	answers := make(chan int, len(c.peers)) // indexes of peers that know a leader, or -1
+	responses := make(chan int, len(c.peers)) // indexes of peers that know a leader, or -1
 	all := make([]types.Status, len(c.peers))
 	for i := range c.peers {
 		go func() {
@@ -26,12 +26,12 @@ func (c *Client) Status(ctx context.Context) (types.Status, error) {
 			if all[i], err = c.StatusOf(ctx, i); err != nil || all[i].Leader == "" {
 				i = -1
 			}
-			answers <- i
+			responses <- i
 		}()
 	}
 	for range c.peers {
-		if i := <-answers; i >= 0 {
-			c.prefer.Store(uint32(i))
+		if i := <-responses; i >= 0 {
+			c.preferred.Store(uint32(i))
 			return all[i], nil
 		}
 	}
@@ -45,7 +45,7 @@ func (c *Client) StatusOf(ctx context.Context, peer int) (status types.Status, e
 	case err != nil:
 		return status, err
 	case code != http.StatusOK:
-		return status, c.refusal(code, body)
+		return status, c.responseError(code, body)
 	case json.Unmarshal(body, &status) != nil:
 		return status, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 	}
@@ -60,7 +60,7 @@ func (c *Client) Health(ctx context.Context, peer int) (types.Health, error) {
 	case err != nil:
 		return health, err
 	case code == http.StatusForbidden: // other statuses describe the health
-		return health, c.refusal(code, body)
+		return health, c.responseError(code, body)
 	case json.Unmarshal(body, &health) != nil:
 		return health, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 	}

@@ -25,11 +25,11 @@ func TestStatusOfOneWithALeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer cl.Close()
-	if s, err := cl.Status(t.Context()); err != nil || s.AskedPeer != "nexus-2" {
+	if s, err := cl.Status(t.Context()); err != nil || s.RespondingPeer != "nexus-2" {
 		t.Errorf("a peer with a leader: %+v, %v", s, err)
 	}
 	led.Close()
-	if s, err := cl.Status(t.Context()); err != nil || s.AskedPeer != "nexus-1" {
+	if s, err := cl.Status(t.Context()); err != nil || s.RespondingPeer != "nexus-1" {
 		t.Errorf("no peer with a leader: %+v, %v", s, err)
 	}
 }

@@ -14,9 +14,9 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// stalled is the longest time without any progress of a stream while the peer is expected to
+// stallTimeout is the longest time without any progress of a stream while the peer is expected to
 // act.
-const stalled = 2 * time.Minute
+const stallTimeout = 2 * time.Minute
 
 // EncryptStream encrypts data of any length under the cluster's cipher key, piece by piece. It
 // reads plain while the caller reads the answer, which the caller must close.
@@ -25,34 +25,34 @@ const stalled = 2 * time.Minute
 // complete if it ends with io.EOF. Otherwise its error is a *secret.Error, and the data
 // received so far is useless. Cancelling ctx ends the stream.
 func (c *Client) EncryptStream(ctx context.Context, plain io.Reader) (io.ReadCloser, error) {
-	return c.stream(ctx, types.RouteCipherEncrypt, plain)
+	return c.openStream(ctx, types.RouteCipherEncrypt, plain)
 }
 
 // DecryptStream decrypts the output of EncryptStream, at any peer. All data in the answer is
 // authentic. It is complete if it ends with io.EOF. After any other error, it is only the first
 // part.
 func (c *Client) DecryptStream(ctx context.Context, sealed io.Reader) (io.ReadCloser, error) {
-	return c.stream(ctx, types.RouteCipherDecrypt, sealed)
+	return c.openStream(ctx, types.RouteCipherDecrypt, sealed)
 }
 
-func (c *Client) stream(ctx context.Context, route string, body io.Reader) (io.ReadCloser, error) {
-	answer, _, err := c.streamOf(ctx, route, body)
-	return answer, err
+func (c *Client) openStream(ctx context.Context, route string, body io.Reader) (io.ReadCloser, error) {
+	response, _, err := c.openStreamWithSize(ctx, route, body)
+	return response, err
 }
 
-// streamOf is stream, and also returns the size of the answer, or -1 if the peer does not say
+// openStreamWithSize is stream, and also returns the size of the answer, or -1 if the peer does not say
 // it.
-func (c *Client) streamOf(ctx context.Context, route string, body io.Reader) (io.ReadCloser, int64, error) {
-	patient, cancel := context.WithTimeout(ctx, c.cfg.Patience) // only for finding a peer that accepts it
+func (c *Client) openStreamWithSize(ctx context.Context, route string, body io.Reader) (io.ReadCloser, int64, error) {
+	retryCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout) // only for finding a peer that accepts it
 	defer cancel()
 	var last error // last error of an attempt that ctx did not end; it says more than a timeout
 	for try := 0; ; try++ {
-		at := (int(c.prefer.Load()) + try) % len(c.peers)
+		at := (int(c.preferred.Load()) + try) % len(c.peers)
 		s := &stream{body: body, peer: c.peers[at]}
-		answer, err := s.begin(ctx, c, route)
+		response, err := s.open(ctx, c, route)
 		if err == nil {
-			c.prefer.Store(uint32(at))
-			return answer, s.size, nil
+			c.preferred.Store(uint32(at))
+			return response, s.size, nil
 		}
 		switch secret.CodeOf(err) {
 		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded:
@@ -62,36 +62,36 @@ func (c *Client) streamOf(ctx context.Context, route string, body io.Reader) (io
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
-		if s.touched.Load() || ctx.Err() != nil || !pause(patient, try, len(c.peers)) {
-			return nil, 0, unavailable(last)
+		if s.bodyStarted.Load() || ctx.Err() != nil || !waitBeforeRetry(retryCtx, try, len(c.peers)) {
+			return nil, 0, unavailableError(last)
 		}
 	}
 }
 
 // stream is one attempt at one peer.
 type stream struct {
-	body     io.Reader
-	peer     string
-	cancel   context.CancelCauseFunc
-	stop     func() // ends the goroutine of watch
-	answer   io.ReadCloser
-	size     int64        // size of the answer; -1: unknown
-	touched  atomic.Bool  // reading of body has begun, so no other attempt is possible
-	asking   atomic.Int32 // 1 while waiting for body, which is not the peer's fault
-	waiting  atomic.Int32 // 1 while waiting for the peer
-	progress atomic.Int64 // counts the pieces sent to the peer and the bytes received
+	body           io.Reader
+	peer           string
+	cancel         context.CancelCauseFunc
+	stopWatchdog   func() // ends the goroutine of watch
+	response       io.ReadCloser
+	size           int64        // size of the answer; -1: unknown
+	bodyStarted    atomic.Bool  // reading of body has begun, so no other attempt is possible
+	readingBody    atomic.Int32 // 1 while waiting for body, which is not the peer's fault
+	waitingForPeer atomic.Int32 // 1 while waiting for the peer
+	progress       atomic.Int64 // counts the pieces sent to the peer and the bytes received
 }
 
 var errStalled = errors.New("nothing moved for too long")
 
-func (s *stream) begin(ctx context.Context, c *Client, route string) (io.ReadCloser, error) {
+func (s *stream) open(ctx context.Context, c *Client, route string) (io.ReadCloser, error) {
 	ctx, s.cancel = context.WithCancelCause(ctx)
 	// Ask the peer first (100-continue), so that a refused body is not sent.
-	patience, body := c.cfg.Attempt, io.ReadCloser(io.NopCloser((*source)(s)))
+	timeout, body := c.cfg.AttemptTimeout, io.ReadCloser(io.NopCloser((*requestBody)(s)))
 	if s.body == http.NoBody { // no 100-continue: the peer may need long to answer
-		patience, body = stalled, http.NoBody
+		timeout, body = stallTimeout, http.NoBody
 	}
-	unanswered := time.AfterFunc(patience, func() { s.cancel(errStalled) })
+	unanswered := time.AfterFunc(timeout, func() { s.cancel(errStalled) })
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{Got100Continue: func() { unanswered.Stop() }})
 	defer unanswered.Stop()
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, s.peer+route, body)
@@ -102,35 +102,35 @@ func (s *stream) begin(ctx context.Context, c *Client, route string) (io.ReadClo
 	if body != http.NoBody {
 		request.Header.Set("Expect", "100-continue")
 	}
-	s.stop = s.watch()
-	s.waiting.Add(1)
+	s.stopWatchdog = s.startWatchdog()
+	s.waitingForPeer.Add(1)
 	response, err := c.http.Do(request)
-	s.waiting.Add(-1)
+	s.waitingForPeer.Add(-1)
 	if err != nil {
-		s.end()
+		s.release()
 		if cause := context.Cause(ctx); errors.Is(cause, errStalled) {
 			err = cause
 		}
-		return nil, describe(s.peer, err)
+		return nil, transportError(s.peer, err)
 	}
 	if response.StatusCode != http.StatusOK {
-		defer s.end()
+		defer s.release()
 		defer response.Body.Close()
 		message, err := io.ReadAll(io.LimitReader(response.Body, 1<<20))
 		if err != nil {
-			return nil, describe(s.peer, err)
+			return nil, transportError(s.peer, err)
 		}
-		return nil, c.refusal(response.StatusCode, message)
+		return nil, c.responseError(response.StatusCode, message)
 	}
-	s.answer, s.size = response.Body, response.ContentLength
+	s.response, s.size = response.Body, response.ContentLength
 	return s, nil
 }
 
-// watch cancels the stream if the peer makes no progress, until stop is called.
-func (s *stream) watch() (stop func()) {
+// startWatchdog cancels the stream if the peer makes no progress, until stop is called.
+func (s *stream) startWatchdog() (stop func()) {
 	done := make(chan struct{})
 	go func() {
-		tick := time.NewTicker(stalled)
+		tick := time.NewTicker(stallTimeout)
 		defer tick.Stop()
 		for before := s.progress.Load(); ; {
 			select {
@@ -139,7 +139,7 @@ func (s *stream) watch() (stop func()) {
 			case <-tick.C:
 			}
 			now := s.progress.Load()
-			if now == before && s.asking.Load() == 0 && s.waiting.Load() > 0 {
+			if now == before && s.readingBody.Load() == 0 && s.waitingForPeer.Load() > 0 {
 				s.cancel(errStalled)
 				return
 			}
@@ -151,9 +151,9 @@ func (s *stream) watch() (stop func()) {
 
 // Read implements io.Reader.
 func (s *stream) Read(p []byte) (int, error) {
-	s.waiting.Add(1)
-	n, err := s.answer.Read(p)
-	s.waiting.Add(-1)
+	s.waitingForPeer.Add(1)
+	n, err := s.response.Read(p)
+	s.waitingForPeer.Add(-1)
 	s.progress.Add(int64(n))
 	if err != nil && err != io.EOF {
 		err = &secret.Error{Code: secret.CodeUnavailable, Cause: err,
@@ -164,24 +164,24 @@ func (s *stream) Read(p []byte) (int, error) {
 
 // Close closes the stream, and cancels it if it is not complete.
 func (s *stream) Close() error {
-	err := s.answer.Close()
-	s.end()
+	err := s.response.Close()
+	s.release()
 	return err
 }
 
-func (s *stream) end() {
-	s.stop()
+func (s *stream) release() {
+	s.stopWatchdog()
 	s.cancel(nil)
 }
 
-// source is the request's body.
-type source stream
+// requestBody is the request's body.
+type requestBody stream
 
-func (s *source) Read(p []byte) (int, error) {
-	s.touched.Store(true)
-	s.asking.Add(1)
+func (s *requestBody) Read(p []byte) (int, error) {
+	s.bodyStarted.Store(true)
+	s.readingBody.Add(1)
 	n, err := s.body.Read(p)
-	s.asking.Add(-1)
+	s.readingBody.Add(-1)
 	s.progress.Add(1)
 	return n, err
 }

@@ -19,9 +19,9 @@ type WatchOptions struct {
 	After uint64
 }
 
-// watchWait is how long a peer may wait for a change before it answers. A frozen peer is
+// longPollTimeout is how long a peer may wait for a change before it answers. A frozen peer is
 // noticed later by this time than in other calls.
-const watchWait = 10 * time.Second
+const longPollTimeout = 10 * time.Second
 
 // Watcher receives changes. It is not safe for concurrent use.
 type Watcher struct {
@@ -34,12 +34,12 @@ type Watcher struct {
 // different peers answer. The errors are those of Next.
 func (c *Client) Watch(ctx context.Context, o WatchOptions) (*Watcher, error) {
 	w := &Watcher{c: c, request: types.WatchRequest{Path: o.Path, Prefix: o.Prefix, After: o.After}}
-	answer, err := w.poll(ctx)
+	response, err := w.poll(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if o.After == 0 { // otherwise Next repeats the request
-		w.advance(answer)
+		w.advance(response)
 	}
 	return w, nil
 }
@@ -47,8 +47,8 @@ func (c *Client) Watch(ctx context.Context, o WatchOptions) (*Watcher, error) {
 // Index returns the index after which Next continues. A new watch may begin there.
 func (w *Watcher) Index() uint64 { return w.request.After }
 
-func (w *Watcher) advance(answer types.WatchAnswer) {
-	w.request.After, w.request.Incarnation = answer.Index, answer.Incarnation
+func (w *Watcher) advance(response types.WatchResponse) {
+	w.request.After, w.request.Incarnation = response.Index, response.Incarnation
 }
 
 // Next waits for the next changes, and returns at least one. An error loses no change: Next may
@@ -56,71 +56,71 @@ func (w *Watcher) advance(answer types.WatchAnswer) {
 //
 // Errors:
 //
-//   - secret.CodeForgotten: no peer still has the changes after the index. List or read again, then
+//   - secret.CodeCompacted: no peer still has the changes after the index. List or read again, then
 //     begin a watch from the index of that answer.
 //   - secret.CodeDenied: the right was revoked.
 //   - The error of ctx, if ctx ended.
-//   - The errors of other calls, if no peer answered within the Client's Patience.
+//   - The errors of other calls, if no peer answered within the Client's Timeout.
 func (w *Watcher) Next(ctx context.Context) ([]types.Event, error) {
-	w.request.WaitSeconds = uint32(watchWait / time.Second)
+	w.request.WaitSeconds = uint32(longPollTimeout / time.Second)
 	for {
-		answer, err := w.poll(ctx)
+		response, err := w.poll(ctx)
 		if err != nil {
 			return nil, err
 		}
-		w.advance(answer)
-		if len(answer.Events) > 0 {
-			return answer.Events, nil
+		w.advance(response)
+		if len(response.Events) > 0 {
+			return response.Events, nil
 		}
 	}
 }
 
 // poll asks the peers until one answers.
-func (w *Watcher) poll(ctx context.Context) (answer types.WatchAnswer, err error) {
+func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err error) {
 	body, err := secret.EncodeJSON(w.request)
 	if err != nil {
-		return answer, err
+		return response, err
 	}
 	c := w.c
-	patience, cancel := context.WithTimeout(ctx, c.cfg.Patience+watchWait)
+	timeout, cancel := context.WithTimeout(ctx, c.cfg.Timeout+longPollTimeout)
 	defer cancel()
-	forgot := map[int]bool{} // peers that no longer have the changes after the index
-	var told error           // last error of a peer; CodeForgotten has priority
+	compacted := map[int]bool{} // peers that no longer have the changes after the index
+	var peerErr error           // last error of a peer; CodeCompacted has priority
 	for try := 0; ; try++ {
-		at := (int(c.prefer.Load()) + try) % len(c.peers)
-		status, got, err := c.attemptWithin(patience, c.cfg.Attempt+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost, types.RouteSecretWatch, body, "")
+		at := (int(c.preferred.Load()) + try) % len(c.peers)
+		status, got, err := c.attemptWithTimeout(timeout, c.cfg.AttemptTimeout+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost, types.RouteSecretWatch, body, "")
 		if err == nil && status == http.StatusOK {
 			if try > 0 {
-				c.prefer.Store(uint32(at))
+				c.preferred.Store(uint32(at))
 			}
-			if json.Unmarshal(got, &answer) != nil || answer.Index < w.request.After {
-				return answer, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+			if json.Unmarshal(got, &response) != nil || response.Index < w.request.After {
+				return response, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
 			}
-			return answer, nil
+			return response, nil
 		}
 		if err == nil {
-			err = c.refusal(status, got)
-			if secret.CodeOf(told) != secret.CodeForgotten {
-				told = err
+			err = c.responseError(status, got)
+			if secret.CodeOf(peerErr) != secret.CodeCompacted {
+				peerErr = err
 			}
 		}
 		switch secret.CodeOf(err) {
-		case secret.CodeForgotten: // other peers may have got their keys earlier
-			if forgot[at] = true; len(forgot) == len(c.peers) {
-				return answer, err
+		case secret.CodeCompacted: // other peers may have got their keys earlier
+			if compacted[at] = true; len(compacted) == len(c.peers) {
+				return response, err
 			}
 		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded:
 		default:
-			return answer, err
+			return response, err
 		}
-		if !pause(patience, try, len(c.peers)) {
+		if !waitBeforeRetry(timeout, try, len(c.peers)) {
 			switch {
 			case ctx.Err() != nil:
-				return answer, ctx.Err()
-			case told != nil:
-				return answer, told
+				return response, ctx.Err()
+			case peerErr != nil:
+				return response, peerErr
 			}
-			return answer, unavailable(err)
+			return response, unavailableError(err)
 		}
 	}
 }

@@ -13,18 +13,18 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// peersThat returns a client of servers that answer watches.
-func peersThat(t *testing.T, answer ...func(http.ResponseWriter, types.WatchRequest)) *client.Client {
+// newFakePeers returns a client of servers that answer watches.
+func newFakePeers(t *testing.T, response ...func(http.ResponseWriter, types.WatchRequest)) *client.Client {
 	t.Helper()
 	var addresses []string
 	var config client.Config
-	for _, a := range answer {
+	for _, a := range response {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			var q types.WatchRequest
-			if err := json.NewDecoder(r.Body).Decode(&q); err != nil || r.URL.Path != types.RouteSecretWatch || r.URL.RawQuery != "" {
+			var request types.WatchRequest
+			if err := json.NewDecoder(r.Body).Decode(&request); err != nil || r.URL.Path != types.RouteSecretWatch || r.URL.RawQuery != "" {
 				t.Errorf("asked %s: %v", r.URL, err)
 			}
-			a(w, q)
+			a(w, request)
 		}))
 		t.Cleanup(server.Close)
 		addresses = append(addresses, server.URL)
@@ -40,11 +40,11 @@ func peersThat(t *testing.T, answer ...func(http.ResponseWriter, types.WatchRequ
 }
 
 func batch(w http.ResponseWriter, index uint64, paths ...string) {
-	answer := types.WatchAnswer{Index: index, Incarnation: 7}
+	response := types.WatchResponse{Index: index, Incarnation: 7}
 	for _, p := range paths {
-		answer.Events = append(answer.Events, types.Event{Index: index, Kind: "put", Path: p})
+		response.Events = append(response.Events, types.Event{Index: index, Kind: "put", Path: p})
 	}
-	json.NewEncoder(w).Encode(answer)
+	json.NewEncoder(w).Encode(response)
 }
 
 // A watch continues at another peer if one is gone or no longer has the changes. A lost answer
@@ -52,28 +52,28 @@ func batch(w http.ResponseWriter, index uint64, paths ...string) {
 func TestWatchResumes(t *testing.T) {
 	t.Parallel()
 	var cut atomic.Bool
-	cl := peersThat(t,
-		func(w http.ResponseWriter, q types.WatchRequest) {
-			if q.After == 0 {
+	cl := newFakePeers(t,
+		func(w http.ResponseWriter, request types.WatchRequest) {
+			if request.After == 0 {
 				batch(w, 10)
 				return
 			}
-			fail(w, http.StatusGone, secret.CodeForgotten)
+			writeError(w, http.StatusGone, secret.CodeCompacted)
 		},
-		func(w http.ResponseWriter, q types.WatchRequest) {
+		func(w http.ResponseWriter, request types.WatchRequest) {
 			switch {
-			case q.After != 10 && q.After != 11 || q.Incarnation != 7 || q.WaitSeconds == 0:
-				t.Errorf("asked for %+v", q)
+			case request.After != 10 && request.After != 11 || request.Incarnation != 7 || request.WaitSeconds == 0:
+				t.Errorf("asked for %+v", request)
 			case !cut.Swap(true):
 				panic(http.ErrAbortHandler)
-			case q.After == 10:
+			case request.After == 10:
 				batch(w, 11)
 			default:
 				batch(w, 12, "a", "b")
 			}
 		},
 		func(w http.ResponseWriter, _ types.WatchRequest) {
-			fail(w, http.StatusServiceUnavailable, secret.CodeSealed)
+			writeError(w, http.StatusServiceUnavailable, secret.CodeSealed)
 		})
 	w, err := cl.Watch(context.Background(), client.WatchOptions{Prefix: "x/"})
 	if err != nil || w.Index() != 10 {
@@ -85,30 +85,32 @@ func TestWatchResumes(t *testing.T) {
 	}
 }
 
-// If no peer has the changes, the error is CodeForgotten. A denial is returned at once. If the
+// If no peer has the changes, the error is CodeCompacted. A denial is returned at once. If the
 // context ends, so does the wait.
 func TestWatchGivesUp(t *testing.T) {
 	t.Parallel()
 	var asked atomic.Int32
 	forgotten := func(w http.ResponseWriter, _ types.WatchRequest) {
 		asked.Add(1)
-		fail(w, http.StatusGone, secret.CodeForgotten)
+		writeError(w, http.StatusGone, secret.CodeCompacted)
 	}
 	next := func(ctx context.Context, cl *client.Client) error {
 		_, err := cl.Watch(ctx, client.WatchOptions{Path: "x", After: 3}) // as Next would
 		return err
 	}
-	if err := next(context.Background(), peersThat(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeForgotten || asked.Load() != 3 {
+	if err := next(context.Background(), newFakePeers(t, forgotten, forgotten, forgotten)); secret.CodeOf(err) != secret.CodeCompacted || asked.Load() != 3 {
 		t.Errorf("%v after %d", err, asked.Load())
 	}
-	denied := func(w http.ResponseWriter, _ types.WatchRequest) { fail(w, http.StatusForbidden, secret.CodeDenied) }
-	if err := next(context.Background(), peersThat(t, forgotten, denied)); secret.CodeOf(err) != secret.CodeDenied {
+	denied := func(w http.ResponseWriter, _ types.WatchRequest) {
+		writeError(w, http.StatusForbidden, secret.CodeDenied)
+	}
+	if err := next(context.Background(), newFakePeers(t, forgotten, denied)); secret.CodeOf(err) != secret.CodeDenied {
 		t.Error(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	if err := next(ctx, peersThat(t, func(w http.ResponseWriter, _ types.WatchRequest) {
+	if err := next(ctx, newFakePeers(t, func(w http.ResponseWriter, _ types.WatchRequest) {
 		cancel()
-		fail(w, http.StatusServiceUnavailable, secret.CodeUnavailable)
+		writeError(w, http.StatusServiceUnavailable, secret.CodeUnavailable)
 	})); err != context.Canceled {
 		t.Error(err)
 	}

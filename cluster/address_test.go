@@ -123,16 +123,16 @@ func TestMovesAreChecked(t *testing.T) {
 		id, address string
 		want, cause error
 	}{
-		{"n2", "name-that-is-not.invalid:1", ErrAddress, nil},
-		{"n2", nowhere.Addr().String(), ErrAddress, nil},
-		{"n2", c.address("n3"), ErrMember, nil},
-		{"n2", other.address("n3"), ErrAddress, ErrWrongPeer},
-		{"n2", other.address("n2"), ErrAddress, ErrForeignData},
+		{"n2", "name-that-is-not.invalid:1", ErrAddressUnreachable, nil},
+		{"n2", nowhere.Addr().String(), ErrAddressUnreachable, nil},
+		{"n2", c.address("n3"), ErrMemberExists, nil},
+		{"n2", other.address("n3"), ErrAddressUnreachable, ErrWrongPeer},
+		{"n2", other.address("n2"), ErrAddressUnreachable, ErrForeignData},
 		{"n2", "no port", ErrInvalidChange, nil},
 		{"n9", c.address("n2"), ErrUnknownPeer, nil},
 	} {
 		err := answer(func() error {
-			return c.nodes["n1"].members.Move(short(t), x.id, x.address)
+			return c.nodes["n1"].members.UpdateAddress(short(t), x.id, x.address)
 		})
 		if !errors.Is(err, x.want) || x.cause != nil && !errors.Is(err, x.cause) {
 			t.Errorf("%s to %s: %v, want %v, %v", x.id, x.address, err, x.want, x.cause)
@@ -143,7 +143,7 @@ func TestMovesAreChecked(t *testing.T) {
 		}
 	}
 	err := answer(func() error {
-		return c.nodes["n2"].members.Move(short(t), "n3", nowhere.Addr().String())
+		return c.nodes["n2"].members.UpdateAddress(short(t), "n3", nowhere.Addr().String())
 	})
 	if !errors.Is(err, ErrInvalidChange) {
 		t.Errorf("n2 moved n3: %v", err)
@@ -172,7 +172,7 @@ func TestSlowLearnerMoves(t *testing.T) {
 	c.propose(l, "b")
 	c.same()
 	for _, id := range []string{"n1", "n2", "n3"} {
-		eventually(t, id+" knows where n4 is", func() bool { return slices.Contains(c.nodes[id].members.Places("n4"), address) })
+		eventually(t, id+" knows where n4 is", func() bool { return slices.Contains(c.nodes[id].members.Addresses("n4"), address) })
 	}
 	if voter, known := c.member(l, "n4"); voter || !known {
 		t.Errorf("n4: member %t, voter %t", known, voter)

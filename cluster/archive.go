@@ -20,7 +20,7 @@ type Entry struct {
 }
 
 // Commands returns the commands of an entry, in order.
-func (e Entry) Commands() ([][]byte, error) { return raftfsm.Commands(e.Data) }
+func (e Entry) Commands() ([][]byte, error) { return raftfsm.DecodeCommands(e.Data) }
 
 // Entries returns the entries with commands after the index after, in order, as far as this peer
 // has applied them. It stops when they reach maxBytes, but returns at least one.
@@ -32,7 +32,7 @@ func (n *Node) Entries(after uint64, maxBytes int) (list []Entry, through uint64
 		return nil, after, ErrNotReady
 	}
 	through = after
-	last := n.machine.Applied()
+	last := n.fsm.Applied()
 	if last <= after {
 		return nil, after, nil
 	}

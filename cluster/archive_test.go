@@ -40,7 +40,7 @@ func follow(n *Node, after uint64) (commands []string, through uint64, err error
 
 // Every peer returns the same commands: the committed ones, once each, in order. A reader can
 // continue at another peer. Compacted commands cause an error, not an empty answer.
-func TestEntries(t *testing.T) {
+func TestEntriesReturnsCommittedCommandsInOrder(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -92,17 +92,17 @@ func TestEntries(t *testing.T) {
 
 // A seeded directory is a cluster of its own, and other peers can join it. Its log continues with
 // higher indexes and terms than the state has.
-func TestSeed(t *testing.T) {
+func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	dir := filepath.Join(c.dir, "n1")
-	seed := Seeding{Dir: dir, ID: "n1", Address: c.address("n1"), ClusterID: [16]byte{1, 2}, Incarnation: 9, Index: 5000, Term: 70, StateIndex: 12, StateTerm: 4,
+	seed := SeedOptions{Dir: dir, ID: "n1", Address: c.address("n1"), ClusterID: [16]byte{1, 2}, Incarnation: 9, Index: 5000, Term: 70, StateIndex: 12, StateTerm: 4,
 		State: journalSnapshot{entries: [][]byte{[]byte("a"), []byte("b")}, index: 12}}
 	must(t, os.MkdirAll(dir+".seed", 0o700)) // left by an interrupted attempt
 	must(t, os.WriteFile(filepath.Join(dir+".seed", "junk"), nil, 0o600))
-	for what, bad := range map[string]func(*Seeding){
-		"address": func(s *Seeding) { s.Address = "nowhere" }, "index": func(s *Seeding) { s.Index = 11 }, "term": func(s *Seeding) { s.Term = 3 },
-		"incarnation": func(s *Seeding) { s.Incarnation = 0 }, "id": func(s *Seeding) { s.ID = "" },
+	for what, bad := range map[string]func(*SeedOptions){
+		"address": func(s *SeedOptions) { s.Address = "nowhere" }, "index": func(s *SeedOptions) { s.Index = 11 }, "term": func(s *SeedOptions) { s.Term = 3 },
+		"incarnation": func(s *SeedOptions) { s.Incarnation = 0 }, "id": func(s *SeedOptions) { s.ID = "" },
 	} {
 		wrong := seed
 		bad(&wrong)
@@ -119,7 +119,7 @@ func TestSeed(t *testing.T) {
 		t.Fatal("a part of a data directory is there")
 	}
 	must(t, Seed(context.Background(), seed))
-	if err := Seed(context.Background(), seed); !errors.Is(err, ErrDirExists) {
+	if err := Seed(context.Background(), seed); !errors.Is(err, ErrDirNotEmpty) {
 		t.Fatalf("over data: %v", err)
 	}
 	c.start("n1")

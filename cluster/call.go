@@ -12,55 +12,55 @@ import (
 // Leader, as the target of Call, means the current leader. No peer can have this id.
 const Leader = "@leader"
 
-// handlers holds the functions that answer calls of other peers. Safe for concurrent use.
-type handlers struct {
-	mu sync.RWMutex // guards of
-	of map[string]Handler
+// handlerRegistry holds the functions that answer calls of other peers. Safe for concurrent use.
+type handlerRegistry struct {
+	mu     sync.RWMutex // guards of
+	byKind map[string]Handler
 }
 
 // Handle sets the handler for calls of a kind. It replaces the previous one.
 func (n *Node) Handle(kind string, h Handler) {
-	n.calls.mu.Lock()
-	defer n.calls.mu.Unlock()
-	if n.calls.of == nil {
-		n.calls.of = make(map[string]Handler)
+	n.handlers.mu.Lock()
+	defer n.handlers.mu.Unlock()
+	if n.handlers.byKind == nil {
+		n.handlers.byKind = make(map[string]Handler)
 	}
-	n.calls.of[kind] = h
+	n.handlers.byKind[kind] = h
 }
 
-func (h *handlers) get(kind string) Handler {
+func (h *handlerRegistry) get(kind string) Handler {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
-	return h.of[kind]
+	return h.byKind[kind]
 }
 
 // Call sends payload to the peer to, or to Leader, and returns the answer. Each may have at most 4
 // MiB. Call does not retry. A peer may call itself, without the network. ctx bounds the call
-// (Timing.Patience when it has no deadline), and the handler receives it.
+// (Timing.RequestTimeout when it has no deadline), and the handler receives it.
 //
 // Errors: *RemoteError when the handler returned an error, ErrNoHandler, ErrUnknownPeer,
 // ErrNoLeader, ErrTooLarge, ErrForeignData, ErrStopped. ErrNotReady means that nothing was sent.
 // ErrUnknownOutcome means that no answer came back.
 func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
-	ctx, cancel := n.patient(ctx)
+	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
-	if len(payload) > maxCallBytes || len(kind) > maxKind {
+	if len(payload) > maxCallBytes || len(kind) > maxCallKindLen {
 		return nil, fmt.Errorf("%w: a call carries at most %d bytes", ErrTooLarge, maxCallBytes)
 	}
 	if n.ctx.Err() != nil {
 		return nil, ErrStopped
 	}
 	if to == Leader {
-		if to = n.leader(); to == "" {
-			return nil, n.whyNoLeader()
+		if to = n.leaderID(); to == "" {
+			return nil, n.noLeaderError()
 		}
 	}
 	req := &peerpb.CallRequest{Kind: kind, Payload: payload, Scope: n.members.Scope()}
 	var resp *peerpb.CallResponse
 	if to == n.cfg.ID {
-		resp = n.answer(ctx, to, req)
+		resp = n.handleCall(ctx, to, req)
 	} else {
-		conn, err := n.port.Ready(ctx, to)
+		conn, err := n.mux.BulkConn(ctx, to)
 		if err != nil {
 			return nil, fmt.Errorf("%w: call %q of peer %s: %w", ErrNotReady, kind, to, err)
 		}
@@ -82,19 +82,19 @@ func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byt
 	}
 }
 
-func (s service) Call(ctx context.Context, req *peerpb.CallRequest) (*peerpb.CallResponse, error) {
-	from, err := mux.Caller(ctx)
+func (s peerService) Call(ctx context.Context, req *peerpb.CallRequest) (*peerpb.CallResponse, error) {
+	from, err := mux.CallerID(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return s.n.answer(ctx, from, req), nil
+	return s.n.handleCall(ctx, from, req), nil
 }
 
-func (n *Node) answer(ctx context.Context, from string, req *peerpb.CallRequest) *peerpb.CallResponse {
-	if _, _, formed := n.Identity(); formed && req.GetScope() != nil && !n.members.Ours(req.GetScope()) {
+func (n *Node) handleCall(ctx context.Context, from string, req *peerpb.CallRequest) *peerpb.CallResponse {
+	if _, _, formed := n.Identity(); formed && req.GetScope() != nil && !n.members.IsOwnCluster(req.GetScope()) {
 		return &peerpb.CallResponse{Status: peerpb.CallResponse_STATUS_FOREIGN}
 	}
-	h := n.calls.get(req.GetKind())
+	h := n.handlers.get(req.GetKind())
 	if h == nil {
 		return &peerpb.CallResponse{Status: peerpb.CallResponse_STATUS_UNKNOWN_KIND}
 	}

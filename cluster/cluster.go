@@ -41,27 +41,27 @@ type Timing struct {
 	// most Heartbeat, which is the default.
 	Lease time.Duration
 	// Commit is how long an idle follower waits before it learns the commit index. A read there does not
-	// wait: see reads.push. A leader sends messages at this rate when nothing happens. Default: 50 ms.
+	// wait: see reads.broadcastCommitIndex. A leader sends messages at this rate when nothing happens. Default: 50 ms.
 	Commit time.Duration
-	// Stall is how long a leader may take for one write to its log before another peer may take
-	// over. At most Disk. Default: 2 s.
-	Stall time.Duration
-	// Disk is how long a peer may take for one write to its log before it stops. Default: 10 s.
-	Disk time.Duration
-	// Progress is how long Raft may make no progress, although it could, before the peer stops. The
+	// DiskStall is how long a leader may take for one write to its log before another peer may take
+	// over. At most DiskTimeout. Default: 2 s.
+	DiskStall time.Duration
+	// DiskTimeout is how long a peer may take for one write to its log before it stops. Default: 10 s.
+	DiskTimeout time.Duration
+	// ProgressTimeout is how long Raft may make no progress, although it could, before the peer stops. The
 	// peer must then be started again: see watchdog. Default: 30 s.
-	Progress time.Duration
-	// Behind is how long a follower may answer, but lack committed entries, before the leader
+	ProgressTimeout time.Duration
+	// FollowerLagAlarm is how long a follower may answer, but lack committed entries, before the leader
 	// raises an alarm. Default: 30 s.
-	Behind time.Duration
-	// Settled is how long a peer must have had a leader before a cluster that was recovered
+	FollowerLagAlarm time.Duration
+	// StableAfter is how long a peer must have had a leader before a cluster that was recovered
 	// elsewhere can no longer end it. Default: 30 s.
-	Settled time.Duration
-	// Patience limits a call whose context has no deadline. Default: 10 s.
-	Patience time.Duration
-	// ConnAge is roughly how long a connection is used before a new one replaces it, so that
+	StableAfter time.Duration
+	// RequestTimeout limits a call whose context has no deadline. Default: 10 s.
+	RequestTimeout time.Duration
+	// MaxConnAge is roughly how long a connection is used before a new one replaces it, so that
 	// rotated certificates take effect. Default: 30 min.
-	ConnAge time.Duration
+	MaxConnAge time.Duration
 }
 
 // Config describes one peer.
@@ -84,22 +84,22 @@ type Config struct {
 	// Join is set.
 	Join []Peer
 
-	// With ColdStart, the peers begin with the state in Origin instead of an empty cluster. All of
+	// With ColdStart, the peers begin with the state in RestoreSource instead of an empty cluster. All of
 	// them must be empty. A peer with data ignores it.
-	ColdStart bool
-	Origin    Origin // required with ColdStart
+	ColdStart     bool
+	RestoreSource RestoreSource // required with ColdStart
 
 	// AutoJoin is a pattern for ids, as of path.Match. A peer without data whose id matches it, at the
 	// peer itself and at the leader, needs no operator: it joins as a learner, and gets a vote once it
 	// has caught up. It needs Advertise.
 	AutoJoin string
-	// TakeIn changes the members because of a setting. It calls AddLearner, or Promote if address is
+	// AutoAddPeer changes the members because of a setting. It calls AddLearner, or Promote if address is
 	// "". It is required with ColdStart and AutoJoin, and to finish a cold start that has begun.
-	TakeIn func(ctx context.Context, setting, id, address string) error
+	AutoAddPeer func(ctx context.Context, setting, id, address string) error
 
-	// Levels returns the newest format level that the state machine knows, and the level in use.
+	// FormatLevels returns the newest format level that the state machine knows, and the level in use.
 	// The leader does not admit a peer that knows less than the leader uses. Optional.
-	Levels func() (knows, uses uint32)
+	FormatLevels func() (knows, uses uint32)
 
 	// DeadAfter is how long a member may be silent before the leader calls RemoveDead for it. RemoveDead calls
 	// Remove, refuses, or fails. With 0, the default, no member is removed. A voter stays when
@@ -118,36 +118,36 @@ type Config struct {
 	SnapshotBytes   int64 // least size of new log entries after which a snapshot is taken; default 16 MiB
 	MaxCommandBytes int   // largest proposal; default 2 MiB, at most 6 MiB
 
-	// MembersChanged, if set, gets each committed change of the members, whatever caused it, with its
+	// OnMembersChanged, if set, gets each committed change of the members, whatever caused it, with its
 	// index in the log. It must not block. It misses the changes that arrive inside a snapshot, and
 	// may get those of the last second before a crash again.
-	MembersChanged func(index uint64, members []Member)
+	OnMembersChanged func(index uint64, members []Member)
 
 	// Dial replaces net.Dialer.DialContext, for hosts and tests with their own network.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	// unsafeNoResponder leaves all heartbeats to the main loop. A test uses it to show why the
+	// disableHeartbeatResponder leaves all heartbeats to the main loop. A test uses it to show why the
 	// responder is needed.
-	unsafeNoResponder bool
+	disableHeartbeatResponder bool
 	// afterMarker is called when a marker is durable, for tests that crash there.
 	afterMarker func(context.Context, peerpb.Phase) error
 	// watchdogTicks, if set, replaces the watchdog's ticker, for tests that must not depend on time.
 	watchdogTicks chan time.Time
-	// silence is how long a Raft message may make no progress, for tests; default 10 s.
-	silence time.Duration
+	// rpcIdleTimeout is how long a Raft message may make no progress, for tests; default 10 s.
+	rpcIdleTimeout time.Duration
 	// beforeStore is called before entries, terms and votes are stored, for tests with slow or failing
 	// disks.
 	beforeStore func() error
 }
 
 const (
-	maxCallBytes   = 4 << 20 // limit for the payload of a Call, and for its answer
-	maxQueued      = 8192    // proposals that may wait in one peer
-	maxQueuedBytes = 64 << 20
-	maxKind        = 64
+	maxCallBytes       = 4 << 20 // limit for the payload of a Call, and for its answer
+	maxQueuedProposals = 8192    // proposals that may wait in one peer
+	maxQueuedBytes     = 64 << 20
+	maxCallKindLen     = 64
 )
 
-func (c *Config) complete() error {
+func (c *Config) applyDefaultsAndValidate() error {
 	def := func(d *time.Duration, v time.Duration) {
 		if *d == 0 {
 			*d = v
@@ -157,21 +157,21 @@ func (c *Config) complete() error {
 	def(&c.Timing.Election, max(500*time.Millisecond, c.Timing.Heartbeat))
 	def(&c.Timing.Lease, c.Timing.Heartbeat)
 	def(&c.Timing.Commit, 50*time.Millisecond)
-	def(&c.Timing.Disk, 10*time.Second)
-	def(&c.Timing.Stall, min(2*time.Second, c.Timing.Disk))
-	def(&c.Timing.Progress, 30*time.Second)
-	def(&c.Timing.Behind, 30*time.Second)
-	def(&c.Timing.Settled, 30*time.Second)
-	def(&c.Timing.Patience, 10*time.Second)
-	def(&c.Timing.ConnAge, 30*time.Minute)
+	def(&c.Timing.DiskTimeout, 10*time.Second)
+	def(&c.Timing.DiskStall, min(2*time.Second, c.Timing.DiskTimeout))
+	def(&c.Timing.ProgressTimeout, 30*time.Second)
+	def(&c.Timing.FollowerLagAlarm, 30*time.Second)
+	def(&c.Timing.StableAfter, 30*time.Second)
+	def(&c.Timing.RequestTimeout, 10*time.Second)
+	def(&c.Timing.MaxConnAge, 30*time.Minute)
 	if c.SnapshotBytes == 0 {
 		c.SnapshotBytes = 16 << 20
 	}
 	if c.MaxCommandBytes == 0 {
 		c.MaxCommandBytes = 2 << 20
 	}
-	if c.silence == 0 {
-		c.silence = 10 * time.Second
+	if c.rpcIdleTimeout == 0 {
+		c.rpcIdleTimeout = 10 * time.Second
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -183,9 +183,9 @@ func (c *Config) complete() error {
 		c.MinVoters = 3
 	}
 	switch {
-	case c.ColdStart && (c.Origin == nil || len(c.Peers) == 0):
+	case c.ColdStart && (c.RestoreSource == nil || len(c.Peers) == 0):
 		return errors.New("cluster: ColdStart needs Origin and Peers")
-	case (c.ColdStart || c.AutoJoin != "") && c.TakeIn == nil:
+	case (c.ColdStart || c.AutoJoin != "") && c.AutoAddPeer == nil:
 		return errors.New("cluster: ColdStart and AutoJoin need TakeIn")
 	case c.DeadAfter > 0 && c.RemoveDead == nil:
 		return errors.New("cluster: DeadAfter needs RemoveDead")
@@ -201,7 +201,7 @@ func (c *Config) complete() error {
 	self := false
 	addresses := make(map[string]bool)
 	for i, p := range peers {
-		if err := membership.ValidID(p.ID); err != nil {
+		if err := membership.ValidateID(p.ID); err != nil {
 			return err
 		}
 		if i > 0 && peers[i-1].ID == p.ID || p.Address == "" || addresses[p.Address] {
@@ -215,11 +215,11 @@ func (c *Config) complete() error {
 			}
 		}
 	}
-	if err := membership.ValidID(c.ID); err != nil {
+	if err := membership.ValidateID(c.ID); err != nil {
 		return err
 	}
 	for _, p := range c.Join {
-		if err := membership.ValidID(p.ID); err != nil {
+		if err := membership.ValidateID(p.ID); err != nil {
 			return err
 		}
 		if p.ID == c.ID || p.Address == "" {
@@ -239,8 +239,8 @@ func (c *Config) complete() error {
 // When the cluster formed before, Start returns after the state was restored from the snapshot. The
 // rest of the log follows once a leader is known.
 //
-// Errors: ErrDirInUse, ErrForeignData, ErrNewerFormat, ErrCorruptMarker, *ErrCorruptLog,
-// ErrCorruptSnapshot, ErrLostData, or an error of the state machine. When Start fails, it closes
+// Errors: ErrDirInUse, ErrForeignData, ErrNewerFormat, ErrCorruptMarker, *CorruptLogError,
+// ErrCorruptSnapshot, ErrRaftDataLost, or an error of the state machine. When Start fails, it closes
 // the listener.
 func Start(ctx context.Context, c Config) (_ *Node, err error) {
 	defer func() {
@@ -248,7 +248,7 @@ func Start(ctx context.Context, c Config) (_ *Node, err error) {
 			_ = c.Listener.Close()
 		}
 	}()
-	if err := c.complete(); err != nil {
+	if err := c.applyDefaultsAndValidate(); err != nil {
 		return nil, err
 	}
 	if err := durable.MkdirAll(c.Dir); err != nil {
@@ -257,18 +257,18 @@ func Start(ctx context.Context, c Config) (_ *Node, err error) {
 	n := newNode(c)
 	defer func() {
 		if err != nil {
-			n.release()
+			n.closeResources()
 		}
 	}()
-	if n.lock, err = storage.Lock(c.Dir); err != nil {
+	if n.lock, err = storage.LockDir(c.Dir); err != nil {
 		return nil, err
 	}
-	if err := n.open(ctx); err != nil {
+	if err := n.openStorage(ctx); err != nil {
 		return nil, err
 	}
-	if err := n.serve(); err != nil {
+	if err := n.startTransport(); err != nil {
 		return nil, err
 	}
-	n.run()
+	n.startBackground()
 	return n, nil
 }

@@ -49,7 +49,7 @@ func TestFormProposeReadRestart(t *testing.T) {
 	}
 }
 
-func TestOnePeer(t *testing.T) {
+func TestSinglePeerFormsCluster(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "only")
 	c.startAll()

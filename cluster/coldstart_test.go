@@ -20,40 +20,40 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
 
-// vault is the state that is kept elsewhere, for any number of sets of peers.
-type vault struct {
+// fakeArchive is the state that is kept elsewhere, for any number of sets of peers.
+type fakeArchive struct {
 	mu      sync.Mutex
-	claims  map[uint64]Attempt
+	claims  map[uint64]ColdStartAttempt
 	next    uint64
 	id      [16]byte
 	entries []string
 	// Called after a claim has succeeded. Its error replaces the success.
-	claimed func(Attempt) error
+	claimed func(ColdStartAttempt) error
 	refuse  error // error returned for each claim, before anything happens
 	reads   int
 }
 
-func newVault(entries ...string) *vault {
-	return &vault{claims: map[uint64]Attempt{}, next: 8, id: vaultID, entries: entries}
+func newFakeArchive(entries ...string) *fakeArchive {
+	return &fakeArchive{claims: map[uint64]ColdStartAttempt{}, next: 8, id: vaultID, entries: entries}
 }
 
 var vaultID = [16]byte{1, 2, 3}
 
 var errClaimed = errors.New("another peer claimed it")
 
-// origin is the Origin of one peer. It reads from the vault.
-type origin struct {
-	*vault
+// fakeRestoreSource is the RestoreSource of one peer. It reads from the vault.
+type fakeRestoreSource struct {
+	*fakeArchive
 	node func() *Node // nil until the peer was started
 	// Called before a peer is added or promoted.
 	hold func(ctx context.Context, id string, promote bool) error
 }
 
-func (o origin) Read(_ context.Context, begun *Attempt) (Seeding, error) {
+func (o fakeRestoreSource) Read(_ context.Context, begun *ColdStartAttempt) (SeedOptions, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.reads++
-	s := Seeding{ClusterID: o.id, Incarnation: o.next, Index: 1 << 20, Term: 6, StateIndex: 50, StateTerm: 5}
+	s := SeedOptions{ClusterID: o.id, Incarnation: o.next, Index: 1 << 20, Term: 6, StateIndex: 50, StateTerm: 5}
 	if begun != nil {
 		s.Incarnation = begun.Incarnation
 	}
@@ -65,7 +65,7 @@ func (o origin) Read(_ context.Context, begun *Attempt) (Seeding, error) {
 	return s, nil
 }
 
-func (o origin) Claim(_ context.Context, a Attempt) error {
+func (o fakeRestoreSource) Claim(_ context.Context, a ColdStartAttempt) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.refuse != nil {
@@ -81,7 +81,7 @@ func (o origin) Claim(_ context.Context, a Attempt) error {
 	return nil
 }
 
-func (o origin) takeIn(ctx context.Context, _, id, address string) error {
+func (o fakeRestoreSource) takeIn(ctx context.Context, _, id, address string) error {
 	if o.hold != nil {
 		if err := o.hold(ctx, id, address == ""); err != nil {
 			return err
@@ -90,7 +90,7 @@ func (o origin) takeIn(ctx context.Context, _, id, address string) error {
 	return takeIn(o.node(), ctx, id, address)
 }
 
-// takeIn is Config.TakeIn of the peer n, which is nil until it was started.
+// takeIn is Config.AutoAddPeer of the peer n, which is nil until it was started.
 func takeIn(n *Node, ctx context.Context, id, address string) error {
 	switch {
 	case n == nil:
@@ -102,19 +102,19 @@ func takeIn(n *Node, ctx context.Context, id, address string) error {
 }
 
 // restores configures the peers to begin with the state in v.
-func (c *testCluster) restores(v *vault, more func(id string, cfg *Config, o *origin)) {
+func (c *testCluster) restores(v *fakeArchive, more func(id string, cfg *Config, o *fakeRestoreSource)) {
 	c.tune = func(id string, cfg *Config) {
-		o := origin{vault: v, node: func() *Node { return c.started(id) }}
+		o := fakeRestoreSource{fakeArchive: v, node: func() *Node { return c.started(id) }}
 		cfg.ColdStart = true
 		if more != nil {
 			more(id, cfg, &o)
 		}
-		cfg.Origin, cfg.TakeIn = o, o.takeIn
+		cfg.RestoreSource, cfg.AutoAddPeer = o, o.takeIn
 	}
 }
 
-// wholeAgain waits until all peers are voters and have the state of v.
-func (c *testCluster) wholeAgain(v *vault) {
+// waitForAllVoters waits until all peers are voters and have the state of v.
+func (c *testCluster) waitForAllVoters(v *fakeArchive) {
 	c.t.Helper()
 	eventually(c.t, "all are voters", func() bool {
 		for _, n := range c.nodes {
@@ -172,9 +172,9 @@ func problem(t *testing.T, n *Node, is error, words string) {
 func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 	t.Parallel()
 	errCrash := errors.New("crashed")
-	for step, crash := range map[string]func(reached func(), cfg *Config, o *origin){
-		"none": func(reached func(), _ *Config, _ *origin) { reached() },
-		"attempt": func(reached func(), cfg *Config, _ *origin) {
+	for step, crash := range map[string]func(reached func(), cfg *Config, o *fakeRestoreSource){
+		"none": func(reached func(), _ *Config, _ *fakeRestoreSource) { reached() },
+		"attempt": func(reached func(), cfg *Config, _ *fakeRestoreSource) {
 			cfg.afterMarker = func(ctx context.Context, p peerpb.Phase) error {
 				if p == peerpb.Phase_PHASE_PREPARED {
 					reached()
@@ -183,14 +183,14 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 				return errCrash
 			}
 		},
-		"claimed": func(reached func(), cfg *Config, o *origin) { // the claim fails for the peer, but was stored
-			o.vault.claimed = func(Attempt) error { reached(); return errCrash }
+		"claimed": func(reached func(), cfg *Config, o *fakeRestoreSource) { // the claim fails for the peer, but was stored
+			o.fakeArchive.claimed = func(ColdStartAttempt) error { reached(); return errCrash }
 		},
-		"refused": func(reached func(), cfg *Config, o *origin) { // the claim fails, and was not stored
-			o.vault.refuse = errCrash
+		"refused": func(reached func(), cfg *Config, o *fakeRestoreSource) { // the claim fails, and was not stored
+			o.fakeArchive.refuse = errCrash
 			time.AfterFunc(time.Millisecond, reached)
 		},
-		"seeding": func(reached func(), cfg *Config, o *origin) {
+		"seeding": func(reached func(), cfg *Config, o *fakeRestoreSource) {
 			cfg.afterMarker = func(ctx context.Context, p peerpb.Phase) error {
 				if p == peerpb.Phase_PHASE_STARTED {
 					reached()
@@ -200,10 +200,10 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 				return nil
 			}
 		},
-		"learner": func(reached func(), cfg *Config, o *origin) {
+		"learner": func(reached func(), cfg *Config, o *fakeRestoreSource) {
 			o.hold = func(ctx context.Context, id string, promote bool) error { reached(); return errCrash }
 		},
-		"vote": func(reached func(), cfg *Config, o *origin) {
+		"vote": func(reached func(), cfg *Config, o *fakeRestoreSource) {
 			o.hold = func(ctx context.Context, id string, promote bool) error {
 				if id == "n3" && promote {
 					reached()
@@ -215,10 +215,10 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 	} {
 		t.Run(step, func(t *testing.T) {
 			t.Parallel()
-			c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a", "b")
+			c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a", "b")
 			reached := make(chan struct{})
 			var once sync.Once
-			c.restores(v, func(id string, cfg *Config, o *origin) {
+			c.restores(v, func(id string, cfg *Config, o *fakeRestoreSource) {
 				if id == "n1" {
 					crash(func() { once.Do(func() { close(reached) }) }, cfg, o)
 				}
@@ -237,7 +237,7 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 				c.restores(v, nil)
 				c.start("n1")
 			}
-			c.wholeAgain(v)
+			c.waitForAllVoters(v)
 			if len(v.claims) != 1 {
 				t.Errorf("%d claims", len(v.claims))
 			}
@@ -258,10 +258,10 @@ func TestSlowColdStartSurvivesACrashAtEachStep(t *testing.T) {
 
 // A peer removes incomplete data of an earlier attempt, to which no marker refers, and writes it
 // again.
-func TestSlowColdStartDropsHalfASeed(t *testing.T) {
+func TestSlowColdStartDiscardsPartialSeed(t *testing.T) {
 	t.Parallel()
-	c, v := newTestCluster(t, "n1", "n2"), newVault("a")
-	c.restores(v, func(_ string, _ *Config, o *origin) { o.vault.refuse = errors.New("not now") })
+	c, v := newTestCluster(t, "n1", "n2"), newFakeArchive("a")
+	c.restores(v, func(_ string, _ *Config, o *fakeRestoreSource) { o.fakeArchive.refuse = errors.New("not now") })
 	c.startAll()
 	eventually(t, "the attempt is durable", func() bool { return len(c.marker("n1").GetAttempt()) > 0 })
 	c.stop("n1")
@@ -270,20 +270,20 @@ func TestSlowColdStartDropsHalfASeed(t *testing.T) {
 	_, trans := raft.NewInmemTransport("")
 	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, 1<<30, 90, raft.Configuration{Servers: []raft.Server{{ID: "n1", Address: "n1:1"}}}, 1<<30, trans)
 	must(t, err)
-	must(t, raftfsm.Write(sink, journalSnapshot{[][]byte{[]byte("half")}, 60}, 60, 9))
+	must(t, raftfsm.WriteSnapshot(sink, journalSnapshot{[][]byte{[]byte("half")}, 60}, 60, 9))
 	must(t, data.Log.Stable.SetTerm(90))
 	must(t, data.Close())
 	v.refuse = nil
 	c.restores(v, nil)
 	c.start("n1")
-	c.wholeAgain(v)
+	c.waitForAllVoters(v)
 }
 
 // Two sets of peers try to begin from the same state. One succeeds, and the other permanently
 // reports why it does not.
-func TestSlowColdStartOfTwoSets(t *testing.T) {
+func TestSlowOnlyOneOfTwoPeerSetsColdStarts(t *testing.T) {
 	t.Parallel()
-	v := newVault("a")
+	v := newFakeArchive("a")
 	one, two := newTestCluster(t, "n1", "n2"), newTestCluster(t, "n1", "n2")
 	for _, c := range []*testCluster{one, two} {
 		c.restores(v, nil)
@@ -300,7 +300,7 @@ func TestSlowColdStartOfTwoSets(t *testing.T) {
 	if two.nodes["n1"].Status().Formed {
 		won, lost = two, one
 	}
-	won.wholeAgain(v)
+	won.waitForAllVoters(v)
 	v.mu.Lock()
 	v.next = 9 // the winner's later progress must not make the loser try again
 	v.mu.Unlock()
@@ -314,20 +314,20 @@ func TestSlowColdStartOfTwoSets(t *testing.T) {
 }
 
 // A cold start needs all peers to answer, to be empty, and to have the same configuration.
-func TestSlowColdStartRefuses(t *testing.T) {
+func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 	t.Parallel()
 	t.Run("one is missing", func(t *testing.T) {
 		t.Parallel()
-		c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
+		c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
 		c.restores(v, nil)
 		c.start("n1", "n2")
 		problem(t, c.nodes["n1"], ErrNotReady, "every peer is seen to be empty")
 		c.start("n3")
-		c.wholeAgain(v)
+		c.waitForAllVoters(v)
 	})
 	t.Run("one has data", func(t *testing.T) {
 		t.Parallel()
-		c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
+		c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
 		c.startAll()
 		c.propose(c.leader(), "here")
 		c.same()
@@ -338,31 +338,31 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		c.stop("n3")
 		c.restores(v, nil)
 		c.startAll()
-		problem(t, c.nodes["n1"], ErrWiped, "peer n3 has the data of cluster")
+		problem(t, c.nodes["n1"], ErrVoterWiped, "peer n3 has the data of cluster")
 		if v.reads != 0 {
 			t.Error("what is kept elsewhere was read")
 		}
 	})
 	t.Run("lists differ", func(t *testing.T) {
 		t.Parallel()
-		c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
-		c.restores(v, func(id string, cfg *Config, _ *origin) {
+		c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
+		c.restores(v, func(id string, cfg *Config, _ *fakeRestoreSource) {
 			if id == "n3" {
 				cfg.Peers = append(append([]Peer(nil), cfg.Peers...), Peer{ID: "n4", Address: "127.0.0.1:1"})
 			}
 		})
 		c.startAll()
-		problem(t, c.nodes["n1"], ErrPeersDiffer, "n4")
-		problem(t, c.nodes["n3"], ErrPeersDiffer, "n4")
+		problem(t, c.nodes["n1"], ErrPeerListMismatch, "n4")
+		problem(t, c.nodes["n3"], ErrPeerListMismatch, "n4")
 	})
 	for _, without := range []string{"n1", "n3"} {
 		t.Run(without+" without the setting", func(t *testing.T) {
 			t.Parallel()
-			c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
-			c.restores(v, func(id string, cfg *Config, _ *origin) { cfg.ColdStart = id != without })
+			c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
+			c.restores(v, func(id string, cfg *Config, _ *fakeRestoreSource) { cfg.ColdStart = id != without })
 			c.startAll()
-			problem(t, c.nodes["n1"], ErrNotRestoring, "")
-			problem(t, c.nodes["n3"], ErrNotRestoring, "")
+			problem(t, c.nodes["n1"], ErrRestoreFlagMismatch, "")
+			problem(t, c.nodes["n3"], ErrRestoreFlagMismatch, "")
 			for id, n := range c.nodes {
 				if n.Status().Formed || c.marker(id) != nil {
 					t.Errorf("%s began something", id)
@@ -372,8 +372,8 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	}
 	t.Run("the setting is removed on the way", func(t *testing.T) {
 		t.Parallel()
-		c, v := newTestCluster(t, "n1", "n2"), newVault("a")
-		c.restores(v, func(_ string, _ *Config, o *origin) { o.vault.refuse = errors.New("not now") })
+		c, v := newTestCluster(t, "n1", "n2"), newFakeArchive("a")
+		c.restores(v, func(_ string, _ *Config, o *fakeRestoreSource) { o.fakeArchive.refuse = errors.New("not now") })
 		c.startAll()
 		eventually(t, "the attempt is durable", func() bool { return len(c.marker("n1").GetAttempt()) > 0 })
 		c.stop("n1")
@@ -386,19 +386,19 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		v.refuse = nil
 		c.restores(v, nil)
 		c.startAll()
-		c.wholeAgain(v)
+		c.waitForAllVoters(v)
 	})
 }
 
 // A majority of the previous cluster comes back with its old data, after the cluster began again.
 // These peers learn that, and never serve their old data.
-func TestColdStartEndsThePeersOfBefore(t *testing.T) {
+func TestColdStartFencesOldPeers(t *testing.T) {
 	t.Parallel()
 	// The peers come back before, and after, they were added to the new cluster.
 	for _, taken := range []bool{false, true} {
 		t.Run(fmt.Sprint("taken in: ", taken), func(t *testing.T) {
 			t.Parallel()
-			c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
+			c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
 			c.startAll()
 			c.propose(c.leader(), "old")
 			c.same()
@@ -410,7 +410,7 @@ func TestColdStartEndsThePeersOfBefore(t *testing.T) {
 			v.id = was
 			added := make(chan struct{})
 			var once sync.Once
-			c.restores(v, func(_ string, _ *Config, o *origin) {
+			c.restores(v, func(_ string, _ *Config, o *fakeRestoreSource) {
 				o.hold = func(_ context.Context, _ string, promote bool) error {
 					if promote == taken {
 						once.Do(func() { close(added) })
@@ -440,12 +440,12 @@ func TestColdStartEndsThePeersOfBefore(t *testing.T) {
 }
 
 // A peer that was added, and that an operator then removed, stays out.
-func TestSlowColdStartTakesInOnce(t *testing.T) {
+func TestSlowColdStartAddsEachPeerOnce(t *testing.T) {
 	t.Parallel()
-	c, v := newTestCluster(t, "n1", "n2", "n3"), newVault("a")
+	c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
 	var mu sync.Mutex
 	hold := errors.New("not yet")
-	c.restores(v, func(_ string, _ *Config, o *origin) {
+	c.restores(v, func(_ string, _ *Config, o *fakeRestoreSource) {
 		o.hold = func(_ context.Context, id string, promote bool) error {
 			mu.Lock()
 			defer mu.Unlock()

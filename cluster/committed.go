@@ -8,27 +8,27 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 )
 
-// committedEvery is the time between two records of what is committed. Entries that were committed
+// persistCommitIndexInterval is the time between two records of what is committed. Entries that were committed
 // later than the last record are protected while the peer runs, and after an orderly stop, but not
 // after a crash.
-const committedEvery = time.Second
+const persistCommitIndexInterval = time.Second
 
-// runCommitted records regularly how far the log is committed, so that no leader can make this peer
-// delete those entries, even after a restart: see storage.ErrContradicted.
-func (n *Node) runCommitted() {
-	ticker := time.NewTicker(committedEvery)
+// runPersistCommitIndex records regularly how far the log is committed, so that no leader can make this peer
+// delete those entries, even after a restart: see storage.CommitConflictError.
+func (n *Node) runPersistCommitIndex() {
+	ticker := time.NewTicker(persistCommitIndexInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-n.ctx.Done():
 			return
 		case <-ticker.C:
-			n.recordCommitted()
+			n.persistCommitIndex()
 		}
 	}
 }
 
-func (n *Node) recordCommitted() {
+func (n *Node) persistCommitIndex() {
 	if r := n.raft.Load(); r != nil {
 		if err := n.data.Log.RecordCommitted(r.CommitIndex()); err != nil {
 			n.fail(err)
@@ -36,17 +36,17 @@ func (n *Node) recordCommitted() {
 	}
 }
 
-// errUncommitted: a leader sends a snapshot of a state that the cluster probably never had.
-var errUncommitted = errors.New("the snapshot is refused: a majority of the voters that this peer knows lacks what it covers. If the members have just changed, it is sent again. If this goes on, the data of its sender was changed: docs/recovery.md, 'Peers contradict one another'")
+// errSnapshotNotCommitted: a leader sends a snapshot of a state that the cluster probably never had.
+var errSnapshotNotCommitted = errors.New("the snapshot is refused: a majority of the voters that this peer knows lacks what it covers. If the members have just changed, it is sent again. If this goes on, the data of its sender was changed: docs/recovery.md, 'Peers contradict one another'")
 
-// admits returns an error when Raft must not install a leader's snapshot, which replaces the whole
+// validateSnapshot returns an error when Raft must not install a leader's snapshot, which replaces the whole
 // state. index and term are those of the last entry that it covers.
 //
 // This peer stops when the snapshot contradicts what is committed. When a majority lacks what the
 // snapshot covers, it refuses the snapshot and keeps running, because its own list of voters may be
 // old.
-func (n *Node) admits(index, term uint64) error {
-	if err := n.guard.Admits(index, term); err != nil {
+func (n *Node) validateSnapshot(index, term uint64) error {
+	if err := n.guard.ValidateSnapshot(index, term); err != nil {
 		n.fail(err)
 		return err
 	}
@@ -54,21 +54,21 @@ func (n *Node) admits(index, term uint64) error {
 	if r == nil {
 		return nil
 	}
-	lacking := newTally(r.GetConfiguration().Configuration(), n.cfg.ID)
+	lacking := newVoteTally(r.GetConfiguration().Configuration(), n.cfg.ID)
 	for id := range lacking.waiting {
-		last, err := n.askLast(id)
+		last, err := n.fetchLastIndex(id)
 		lacking.count(id, err == nil && last < index)
 	}
-	if lacking.won() {
-		return errUncommitted
+	if lacking.hasQuorum() {
+		return errSnapshotNotCommitted
 	}
 	return nil
 }
 
-// askLast returns the index of the last entry of a peer, which comes with the answer about its term.
-func (n *Node) askLast(id string) (uint64, error) {
+// fetchLastIndex returns the index of the last entry of a peer, which comes with the answer about its term.
+func (n *Node) fetchLastIndex(id string) (uint64, error) {
 	ctx, cancel := context.WithTimeout(n.ctx, n.roundTimeout())
 	defer cancel()
-	a, err := n.ask(ctx, id, readindex.Term)
-	return a.Last, err
+	a, err := n.queryPeer(ctx, id, readindex.QueryTerm)
+	return a.LastIndex, err
 }

@@ -7,11 +7,11 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// compact takes a snapshot each time that the log has grown by Config.SnapshotBytes, or by half the size of
+// runLogCompaction takes a snapshot each time that the log has grown by Config.SnapshotBytes, or by half the size of
 // the last snapshot if that was large. It keeps about as many older entries, for followers that lag a
 // little, but at most 16,384.
-func (n *Node) compact() {
-	n.newest()
+func (n *Node) runLogCompaction() {
+	n.refreshSnapshotSize()
 	pause := time.Duration(0) // delay after a failed snapshot
 	for {
 		select {
@@ -22,14 +22,14 @@ func (n *Node) compact() {
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-n.data.Log.Grown:
+		case <-n.data.Log.SnapshotDue:
 		}
 		r := n.raft.Load()
 		// Entries that were stored while the last snapshot was written have filled Grown again.
-		if r == nil || !n.data.Log.Due() {
+		if r == nil || !n.data.Log.IsSnapshotDue() {
 			continue
 		}
-		err := n.snapshot(r)
+		err := n.takeSnapshot(r)
 		if err == nil || n.ctx.Err() != nil {
 			pause = 0
 			continue
@@ -39,8 +39,8 @@ func (n *Node) compact() {
 	}
 }
 
-func (n *Node) snapshot(r *raft.Raft) error {
-	size, count := n.data.Log.Since()
+func (n *Node) takeSnapshot(r *raft.Raft) error {
+	size, count := n.data.Log.SinceSnapshot()
 	rc := r.ReloadableConfig()
 	rc.TrailingLogs = uint64(min(max(count, 64), 1<<14))
 	if err := r.ReloadConfig(rc); err != nil {
@@ -50,20 +50,20 @@ func (n *Node) snapshot(r *raft.Raft) error {
 	err := r.Snapshot().Error()
 	switch {
 	case err == nil:
-		n.taken.Note(time.Since(begun), n.newest())
+		n.snapshotsTaken.Record(time.Since(begun), n.refreshSnapshotSize())
 	case !errors.Is(err, raft.ErrNothingNewToSnapshot):
-		n.untaken.Add(1)
+		n.snapshotFailures.Add(1)
 		return err
 	}
-	n.data.Log.Covered(size, count)
+	n.data.Log.SubtractCompacted(size, count)
 	return nil
 }
 
-// newest returns the size of the newest snapshot, and tells the log about it.
-func (n *Node) newest() (size int64) {
+// refreshSnapshotSize returns the size of the newest snapshot, and tells the log about it.
+func (n *Node) refreshSnapshotSize() (size int64) {
 	if list, err := n.guard.Snapshots().List(); err == nil && len(list) > 0 {
 		size = list[0].Size
-		n.data.Log.Snapshotted(size)
+		n.data.Log.SetSnapshotSize(size)
 	}
 	return size
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // read starts a read at n1. The outcome has the read index.
-func (s *scripted) read() <-chan itemOutcome {
+func (s *scriptedNode) read() <-chan proposalResult {
 	return started(func() (Result, error) {
 		index, err := s.WaitRead(s.t.Context())
 		if applied := s.Applied(); err == nil && applied < index {
@@ -24,14 +24,14 @@ func (s *scripted) read() <-chan itemOutcome {
 }
 
 // round starts one round of the leader. Unlike a read, it is not retried.
-func (s *scripted) round() <-chan itemOutcome {
+func (s *scriptedNode) round() <-chan proposalResult {
 	return started(func() (Result, error) {
-		index, err := s.reads.round.do(s.t.Context())
+		index, err := s.readIndex.quorumChecks.do(s.t.Context())
 		return Result{Index: index}, err
 	})
 }
 
-func (s *scripted) wantIndex(read <-chan itemOutcome, want uint64) {
+func (s *scriptedNode) wantIndex(read <-chan proposalResult, want uint64) {
 	s.t.Helper()
 	if got := <-read; got.err != nil || got.result.Index != want {
 		s.t.Fatalf("the read index is %d (%v), want %d", got.result.Index, got.err, want)
@@ -39,7 +39,7 @@ func (s *scripted) wantIndex(read <-chan itemOutcome, want uint64) {
 }
 
 // delay lets a played peer take its time. It ends early when n1 stops.
-func (s *scripted) delay(d time.Duration) {
+func (s *scriptedNode) delay(d time.Duration) {
 	select {
 	case <-time.After(d):
 	case <-s.ctx.Done():
@@ -50,7 +50,7 @@ func (s *scripted) delay(d time.Duration) {
 // for an answer that cannot change the outcome.
 func TestReadIndexNeedsAMajority(t *testing.T) {
 	others := []string{"n2", "n3", "n4", "n5"}
-	script(t, others, func(t *testing.T, s *scripted) {
+	script(t, others, func(t *testing.T, s *scriptedNode) {
 		s.lead()
 		// The voters agree (y), agree after a while (w), are in a later term (n), refuse (r), or
 		// agree after the round has ended (-). The leader remembers slow voters from row to row.
@@ -58,18 +58,18 @@ func TestReadIndexNeedsAMajority(t *testing.T) {
 			"yyyy", "yynn", "nnyy", "yy--", "--yy", "ryry", "wnw-", "-wyn", "yyrr",
 			"ynnn", "rrry", "nyrn", "y---", "nw-r", "nnn-", "----", "yyyy",
 		} {
-			s.onQuestion.set(func(id string, _ readindex.Question) readindex.Answer {
+			s.onQuestion.set(func(id string, _ readindex.Query) readindex.Response {
 				switch voters[slices.Index(others, id)] {
 				case 'w':
 					s.delay(s.roundTimeout() / 2)
 				case '-':
 					s.delay(2 * s.roundTimeout())
 				case 'n':
-					return readindex.Answer{Term: s.term() + 1}
+					return readindex.Response{Term: s.term() + 1}
 				case 'r':
-					return readindex.Answer{Term: s.term(), Refusal: readindex.Foreign}
+					return readindex.Response{Term: s.term(), Rejection: readindex.ForeignCluster}
 				}
-				return readindex.Answer{Term: s.term()}
+				return readindex.Response{Term: s.term()}
 			})
 			count := map[rune]int{}
 			for _, v := range voters {
@@ -97,20 +97,20 @@ func TestReadIndexNeedsAMajority(t *testing.T) {
 
 // A voter that is down delays one read, and not every second one.
 func TestReadIndexAvoidsAFailedVoter(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		s.lead()
 		for _, failed := range []struct {
 			id    string
 			delay time.Duration
 		}{{"n2", 2 * s.roundTimeout()}, {"n3", 0}} {
 			var asked shared[int]
-			s.onQuestion.set(func(id string, _ readindex.Question) readindex.Answer {
+			s.onQuestion.set(func(id string, _ readindex.Query) readindex.Response {
 				if id != failed.id {
-					return readindex.Answer{Term: s.term()}
+					return readindex.Response{Term: s.term()}
 				}
 				asked.update(func(n int) int { return n + 1 })
 				s.delay(failed.delay)
-				return readindex.Answer{Refusal: readindex.NotReady}
+				return readindex.Response{Rejection: readindex.NotReady}
 			})
 			for range 20 {
 				s.wantIndex(s.read(), 0)
@@ -125,7 +125,7 @@ func TestReadIndexAvoidsAFailedVoter(t *testing.T) {
 
 // The previous leader may have acknowledged a command that the new one does not know as committed.
 func TestReadIndexWaitsForACommitOfTheTerm(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		for range 2 { // the first time, n1 knows of no committed entry at all
 			s.follow("n2")
 			acknowledged := s.store()
@@ -144,14 +144,14 @@ func TestReadIndexWaitsForACommitOfTheTerm(t *testing.T) {
 
 // A round counts only when the peer leads in the same term from its beginning to its end.
 func TestReadIndexOfADeposedLeaderIsRefused(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		for _, leadsAgain := range []bool{true, false} {
 			s.follow("n2")
 			s.lead()
 			term, deposed := s.term(), make(chan struct{})
-			s.onQuestion.set(func(string, readindex.Question) readindex.Answer {
+			s.onQuestion.set(func(string, readindex.Query) readindex.Response {
 				<-deposed
-				return readindex.Answer{Term: term}
+				return readindex.Response{Term: term}
 			})
 			round := s.round()
 			s.follow("n2")
@@ -173,7 +173,7 @@ func TestReadIndexOfADeposedLeaderIsRefused(t *testing.T) {
 func TestReadIndexOfADamagedLeaderIsRefused(t *testing.T) {
 	for _, isFirst := range []bool{true, false} {
 		t.Run(fmt.Sprint("first=", isFirst), func(t *testing.T) {
-			script(t, nil, func(t *testing.T, s *scripted) {
+			script(t, nil, func(t *testing.T, s *scriptedNode) {
 				s.lead()
 				if !isFirst {
 					s.wantIndex(s.read(), 0)
@@ -191,9 +191,9 @@ func TestReadIndexOfADamagedLeaderIsRefused(t *testing.T) {
 
 // A follower reads only with an index from its leader, and only after it has applied that index.
 func TestReadIndexAtAFollower(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
-		answer := func(a readindex.Answer) {
-			s.onQuestion.set(func(string, readindex.Question) readindex.Answer { return a })
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
+		answer := func(a readindex.Response) {
+			s.onQuestion.set(func(string, readindex.Query) readindex.Response { return a })
 		}
 		refused := func(why string, want error) {
 			t.Helper()
@@ -202,22 +202,22 @@ func TestReadIndexAtAFollower(t *testing.T) {
 			}
 		}
 		// The time is odd, so that it does not end just when a retry begins.
-		s.cfg.Timing.Patience = 100*time.Millisecond + time.Microsecond
+		s.cfg.Timing.RequestTimeout = 100*time.Millisecond + time.Microsecond
 		refused("no leader", ErrNoLeader)
 		s.follow("n2")
 		index := s.store()
-		answer(readindex.Answer{Refusal: readindex.NotLeader})
+		answer(readindex.Response{Rejection: readindex.NotLeader})
 		refused("the leader was deposed", ErrNoLeader)
-		answer(readindex.Answer{Refusal: readindex.NoMajority})
+		answer(readindex.Response{Rejection: readindex.NoMajority})
 		refused("the leader has no majority", ErrNotReady)
 
 		read := s.read()
-		answer(readindex.Answer{Index: index})
-		pass(s.cfg.Timing.Patience / 2)
+		answer(readindex.Response{Index: index})
+		pass(s.cfg.Timing.RequestTimeout / 2)
 		s.replicate(index)
 		s.wantIndex(read, index)
 
-		answer(readindex.Answer{Index: s.store()})
+		answer(readindex.Response{Index: s.store()})
 		refused("the index is not applied", ErrNotReady)
 		read = s.read()
 		s.stop()
@@ -229,14 +229,14 @@ func TestReadIndexAtAFollower(t *testing.T) {
 
 // A follower waits longer for a leader that is far away. It does not for one that is frozen.
 func TestReadIndexOfASlowLeader(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		timeout := s.roundTimeout()
 		answerAfter := func(d time.Duration) {
-			s.onQuestion.set(func(id string, _ readindex.Question) readindex.Answer {
+			s.onQuestion.set(func(id string, _ readindex.Query) readindex.Response {
 				if id == "n2" {
 					s.delay(d)
 				}
-				return readindex.Answer{}
+				return readindex.Response{}
 			})
 		}
 		s.follow("n2")
@@ -263,14 +263,14 @@ func TestReadIndexOfASlowLeader(t *testing.T) {
 
 // A barrier tells a lagging follower the commit index. Reads must not fill the log with barriers.
 func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		s.lead()
 		index := (<-s.propose("a")).result.Index
 		wantBarriers := func(when string, applied, want uint64) {
 			t.Helper()
 			before := s.lastIndex()
 			for range 3 {
-				if a := s.answerQuestion("n2", readindex.Question{Kind: readindex.Index, Incarnation: 1, Applied: applied}); a != (readindex.Answer{Index: index}) {
+				if a := s.handleQuery("n2", readindex.Query{Kind: readindex.QueryReadIndex, Incarnation: 1, Applied: applied}); a != (readindex.Response{Index: index}) {
 					t.Fatalf("%s: the answer is %+v, want the index %d", when, a, index)
 				}
 				synctest.Wait()

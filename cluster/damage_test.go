@@ -15,7 +15,7 @@ import (
 
 // A power failure while bbolt creates the log's file may leave its length without its pages. A new
 // peer then creates the file again. A peer that has prepared to form must not.
-func TestFirstStartCutShort(t *testing.T) {
+func TestInterruptedFirstStartIsResumed(t *testing.T) {
 	t.Parallel()
 	page := os.Getpagesize()
 	left := map[string][]byte{"nothing": {}, "zeros": make([]byte, 4*page), "one page": make([]byte, page)}
@@ -36,8 +36,8 @@ func TestFirstStartCutShort(t *testing.T) {
 	for what, b := range left {
 		must(t, os.WriteFile(path, b, 0o600))
 		err := c.tryStart(id)
-		var corrupt *ErrCorruptLog
-		if !errors.As(err, &corrupt) && !errors.Is(err, ErrLostData) {
+		var corrupt *CorruptLogError
+		if !errors.As(err, &corrupt) && !errors.Is(err, ErrRaftDataLost) {
 			t.Fatalf("a peer of a cluster started with %s for its log: %v", what, err)
 		}
 		if now, err := os.ReadFile(path); len(b) > 0 && (err != nil || !bytes.Equal(now, b)) {
@@ -50,7 +50,7 @@ func TestFirstStartCutShort(t *testing.T) {
 		Peers: []*peerpb.Member{{Id: "n9", Address: "a:1"}}}))
 	must(t, os.WriteFile(filepath.Join(other, storage.LogFile), left["zeros"], 0o600))
 	cfg := Config{ID: "n9", Dir: other, Listener: listen(t, "127.0.0.1:0"), Peers: []Peer{{ID: "n9", Address: "a:1"}}, Security: c.ca.Identity(t, "n9"), StateMachine: &journal{}}
-	var corrupt *ErrCorruptLog
+	var corrupt *CorruptLogError
 	if _, err := Start(context.Background(), cfg); !errors.As(err, &corrupt) {
 		t.Errorf("a prepared peer started with zeros for its log: %v", err)
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 // propose starts a proposal at n1. The proposer does not give up, so the queue has to answer.
-func (s *scripted) propose(command string) <-chan itemOutcome {
+func (s *scriptedNode) propose(command string) <-chan proposalResult {
 	return started(func() (Result, error) {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 		defer cancel()
@@ -27,7 +27,7 @@ func (s *scripted) propose(command string) <-chan itemOutcome {
 }
 
 // wantOutcome checks that a proposal ends with want, and with no error that means something else.
-func (s *scripted) wantOutcome(proposal <-chan itemOutcome, want error) Result {
+func (s *scriptedNode) wantOutcome(proposal <-chan proposalResult, want error) Result {
 	s.t.Helper()
 	got := <-proposal
 	if !errors.Is(got.err, want) {
@@ -43,7 +43,7 @@ func (s *scripted) wantOutcome(proposal <-chan itemOutcome, want error) Result {
 
 // playLeaders lets the other peers answer each forwarded command with its outcome. The returned
 // function lists what they have received, as "peer:command".
-func (s *scripted) playLeaders(outcome func(ctx context.Context, id, command string) peerpb.Outcome) (received func() []string) {
+func (s *scriptedNode) playLeaders(outcome func(ctx context.Context, id, command string) peerpb.Outcome) (received func() []string) {
 	var all shared[[]string]
 	s.onProposals.set(func(ctx context.Context, id string, commands [][]byte) (results []*peerpb.Proposed, _ error) {
 		if len(commands) == 0 {
@@ -71,17 +71,17 @@ func wantCommands(t *testing.T, got []string, want ...string) {
 
 // Proposals that wait for a slot share an entry, and each proposer gets its own result.
 func TestQueueAtTheLeader(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		s.lead()
 		first, release := s.lastIndex()+1, s.holdFollowers()
-		var proposals []<-chan itemOutcome
-		for i := range inFlight + 3 {
+		var proposals []<-chan proposalResult
+		for i := range maxBatchesInFlight + 3 {
 			proposals = append(proposals, s.propose(fmt.Sprint("c", i)))
 		}
 		release()
 		for i, p := range proposals {
 			got := s.wantOutcome(p, nil)
-			if got.Index != first+uint64(min(i, inFlight)) || got.Term != s.term() || string(got.Data) != fmt.Sprintf("%d:c%d", i+1, i) {
+			if got.Index != first+uint64(min(i, maxBatchesInFlight)) || got.Term != s.term() || string(got.Data) != fmt.Sprintf("%d:c%d", i+1, i) {
 				t.Errorf("proposal %d: index %d, term %d, %q", i, got.Index, got.Term, got.Data)
 			}
 		}
@@ -90,10 +90,10 @@ func TestQueueAtTheLeader(t *testing.T) {
 
 // An entry that is in the log may be applied later. So it is neither refused nor proposed again.
 func TestQueueDoesNotKnowTheOutcomeOfAStoredEntry(t *testing.T) {
-	for name, end := range map[string]func(s *scripted, release func()){
-		"another peer leads": func(s *scripted, _ func()) { s.follow("n2") },
-		"the peer stops":     func(s *scripted, _ func()) { s.stop() },
-		"the state machine fails": func(s *scripted, release func()) {
+	for name, end := range map[string]func(s *scriptedNode, release func()){
+		"another peer leads": func(s *scriptedNode, _ func()) { s.follow("n2") },
+		"the peer stops":     func(s *scriptedNode, _ func()) { s.stop() },
+		"the state machine fails": func(s *scriptedNode, release func()) {
 			s.journal.mu.Lock()
 			s.journal.refuse = "stored"
 			s.journal.mu.Unlock()
@@ -101,7 +101,7 @@ func TestQueueDoesNotKnowTheOutcomeOfAStoredEntry(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			script(t, twoOthers, func(t *testing.T, s *scripted) {
+			script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 				s.lead()
 				release := s.holdFollowers()
 				proposal := s.propose("stored")
@@ -118,7 +118,7 @@ func TestQueueRetriesOnlyWhatTheLibraryDidNotStore(t *testing.T) {
 		raft.ErrNotLeader: true, raft.ErrLeadershipTransferInProgress: true, raft.ErrEnqueueTimeout: true,
 		raft.ErrLeadershipLost: false, raft.ErrRaftShutdown: false, errors.New("the disk is full"): false, nil: false,
 	} {
-		if got := notProposed(err); got != want {
+		if got := isNotProposedError(err); got != want {
 			t.Errorf("notProposed(%v) = %v", err, got)
 		}
 	}
@@ -126,7 +126,7 @@ func TestQueueRetriesOnlyWhatTheLibraryDidNotStore(t *testing.T) {
 
 // A proposal outlasts a transfer of leadership. The watchdog sees the refusals meanwhile.
 func TestQueueDuringATransfer(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		received := s.playLeaders(appliesAll)
 		s.lead()
 		s.wantOutcome(s.propose("before"), nil)
@@ -134,7 +134,7 @@ func TestQueueDuringATransfer(t *testing.T) {
 		pass(0)
 		proposal := s.propose("during")
 		pass(100 * time.Millisecond)
-		if refusals, outcomes := s.queue.refusals.Load(), s.queue.outcomes.Load(); refusals < 2 || outcomes != 1 {
+		if refusals, outcomes := s.queue.transferRejections.Load(), s.queue.completedBatches.Load(); refusals < 2 || outcomes != 1 {
 			t.Errorf("the watchdog sees %d refusals and %d other outcomes", refusals, outcomes)
 		}
 		s.follow("n2")
@@ -146,8 +146,8 @@ func TestQueueDuringATransfer(t *testing.T) {
 
 // Each proposer of a batch gets the leader's verdict on its own command. The follower sends a
 // command again only when the leader has not proposed it.
-func TestQueueForwardsTheLeadersVerdicts(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+func TestQueueReturnsLeadersResults(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		verdicts := map[string]peerpb.Outcome{
 			"applied": peerpb.Outcome_OUTCOME_APPLIED, "overloaded": peerpb.Outcome_OUTCOME_OVERLOADED,
 			"large": peerpb.Outcome_OUTCOME_TOO_LARGE, "unknown": peerpb.Outcome_OUTCOME_UNKNOWN, "newer": 99,
@@ -182,7 +182,7 @@ func TestQueueForwardsTheLeadersVerdicts(t *testing.T) {
 
 // The leader may have proposed a batch for which it gives no usable answer.
 func TestQueueDoesNotKnowTheOutcomeWithoutAnAnswer(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		s.follow("n2")
 		refusal := &peerpb.Proposed{Outcome: peerpb.Outcome_OUTCOME_NOT_PROPOSED}
 		for name, answer := range map[string]func(context.Context) ([]*peerpb.Proposed, error){
@@ -208,8 +208,8 @@ func TestQueueDoesNotKnowTheOutcomeWithoutAnAnswer(t *testing.T) {
 }
 
 // The follower waits for its leader's answer until another peer leads. Then the slots are free.
-func TestQueueLeavesAFrozenLeader(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+func TestQueueAbandonsFrozenLeader(t *testing.T) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		received := s.playLeaders(func(ctx context.Context, id, _ string) peerpb.Outcome {
 			if id == "n2" {
 				<-ctx.Done()
@@ -218,8 +218,8 @@ func TestQueueLeavesAFrozenLeader(t *testing.T) {
 			return peerpb.Outcome_OUTCOME_APPLIED
 		})
 		s.follow("n2")
-		var sent []<-chan itemOutcome
-		for range inFlight {
+		var sent []<-chan proposalResult
+		for range maxBatchesInFlight {
 			sent = append(sent, s.propose("sent"))
 		}
 		waiting := s.propose("waiting")
@@ -235,13 +235,13 @@ func TestQueueLeavesAFrozenLeader(t *testing.T) {
 		for _, p := range sent {
 			s.wantOutcome(p, ErrUnknownOutcome)
 		}
-		wantCommands(t, received(), append(slices.Repeat([]string{"n2:sent"}, inFlight), "n3:waiting")...)
+		wantCommands(t, received(), append(slices.Repeat([]string{"n2:sent"}, maxBatchesInFlight), "n3:waiting")...)
 	})
 }
 
 // Without a connection to a leader, nothing is sent. So the outcome is known.
 func TestQueueKeepsWhatWasNotSent(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		received := s.playLeaders(appliesAll)
 		ctx, cancel := context.WithCancel(t.Context())
 		withdrawn := started(func() (Result, error) { return s.Propose(ctx, []byte("withdrawn")) })
@@ -265,27 +265,27 @@ func TestQueueKeepsWhatWasNotSent(t *testing.T) {
 
 // A previous leader refuses the proposals of other peers at once, even when it knows no new leader.
 func TestQueueDoesNotForwardTwice(t *testing.T) {
-	script(t, twoOthers, func(t *testing.T, s *scripted) {
+	script(t, twoOthers, func(t *testing.T, s *scriptedNode) {
 		for _, change := range []func(){func() {}, func() { s.follow("n2") }} {
 			change()
-			it := newItem([]byte("remote"), true)
+			it := newProposal([]byte("remote"), true)
 			must(t, s.queue.add(it))
-			s.wantOutcome(it.out, ErrNotReady)
+			s.wantOutcome(it.result, ErrNotReady)
 		}
 
 		// The late proposal arrives after dispatch has refused the early one. The lock of the futures
 		// keeps dispatch from taking its batch until then.
 		received := s.playLeaders(appliesAll)
-		early, late, own := newItem([]byte("early"), true), newItem([]byte("late"), true), newItem([]byte("own"), false)
+		early, late, own := newProposal([]byte("early"), true), newProposal([]byte("late"), true), newProposal([]byte("own"), false)
 		pass(0)
 		s.futures.mu.Lock()
 		err := s.queue.add(early)
-		<-early.out
+		<-early.result
 		err = errors.Join(err, s.queue.add(late, own))
 		s.futures.mu.Unlock()
 		must(t, err)
-		s.wantOutcome(late.out, ErrNotReady)
-		s.wantOutcome(own.out, nil)
+		s.wantOutcome(late.result, ErrNotReady)
+		s.wantOutcome(own.result, nil)
 		wantCommands(t, received(), "n2:own")
 	})
 }

@@ -46,14 +46,14 @@
 // This package runs Raft on top of them:
 //
 //	node.go       joins the parts
-//	life.go       stops the parts in order
+//	lifecycle.go       stops the parts in order
 //	propose.go    takes proposals; queue.go gathers them into entries
 //	read.go       runs read-index rounds
-//	hub.go        tells which peer leads
-//	memberlog.go  the log as package membership uses it
-//	questions.go  asks other peers for their term and for read indexes, and answers them
+//	leadernotifier.go        tells which peer leads
+//	membershipadapter.go  the log as package membership uses it
+//	query.go  asks other peers for their term and for read indexes, and answers them
 //	service.go    answers the other calls of peers
-//	behind.go     finds followers that cannot keep up
+//	lag.go     finds followers that cannot keep up
 //	compact.go    takes snapshots
 //	committed.go  records how far the log is committed
 //	watchdog.go   stops a peer whose Raft hangs
@@ -96,5 +96,5 @@
 //     followers that lag, and at least 64 entries. Cost: up to twice the threshold on disk, and
 //     more with commands of megabytes.
 //   - Propose and WaitRead retry by themselves until their context ends. Cost: a caller without a
-//     deadline waits Timing.Patience.
+//     deadline waits Timing.RequestTimeout.
 package cluster

@@ -6,20 +6,20 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// elections gives candidates more time while no peer wins an election.
+// adjustElectionTimeout gives candidates more time while no peer wins an election.
 //
 // A candidate writes its term before it asks for votes. Each voter writes the term, and then its
 // vote, before it answers. With slow disks that takes longer than the election timeout, and every
 // candidate gives up before it has its votes. So the timeouts double with every second term that
 // passes without a leader. A peer that is cut off keeps its timeouts, because a term begins only if a
 // majority answers (pre-vote).
-func (w *watchdog) elections(r *raft.Raft) {
+func (w *watchdog) adjustElectionTimeout(r *raft.Raft) {
 	term := r.CurrentTerm()
-	if _, leader := r.LeaderWithID(); leader != "" || w.led == 0 {
-		w.led = term
+	if _, leader := r.LeaderWithID(); leader != "" || w.lastTermWithLeader == 0 {
+		w.lastTermWithLeader = term
 	}
 	t := w.n.cfg.Timing
-	slower := time.Duration(1) << min((term-w.led)/2, mostDoublings)
+	slower := time.Duration(1) << min((term-w.lastTermWithLeader)/2, maxTimeoutDoublings)
 	conf := r.ReloadableConfig()
 	if conf.ElectionTimeout == slower*t.Election {
 		return
@@ -33,5 +33,5 @@ func (w *watchdog) elections(r *raft.Raft) {
 	}
 }
 
-// mostDoublings limits the timeouts to eight times the configured ones.
-const mostDoublings = 3
+// maxTimeoutDoublings limits the timeouts to eight times the configured ones.
+const maxTimeoutDoublings = 3

@@ -37,19 +37,19 @@ var (
 
 // Errors of Start, and of a peer that stopped by itself.
 var (
-	ErrDirInUse        = storage.ErrDirInUse
-	ErrNewerFormat     = storage.ErrNewerFormat
-	ErrCorruptSnapshot = storage.ErrCorruptSnapshot
-	ErrRefusedSnapshot = raftfsm.ErrRefusedSnapshot
-	ErrForeignData     = mux.ErrForeignData
-	ErrWrongPeer       = mux.ErrWrongPeer
-	ErrCorruptMarker   = membership.ErrCorruptMarker
-	ErrLostData        = membership.ErrLostData
-	ErrRecovering      = membership.ErrRecovering
-	ErrSuperseded      = membership.ErrSuperseded
+	ErrDirInUse            = storage.ErrDirInUse
+	ErrNewerFormat         = storage.ErrNewerFormat
+	ErrCorruptSnapshot     = storage.ErrCorruptSnapshot
+	ErrUnreadableSnapshot  = raftfsm.ErrUnreadableSnapshot
+	ErrForeignData         = mux.ErrForeignData
+	ErrWrongPeer           = mux.ErrWrongPeer
+	ErrCorruptMarker       = membership.ErrCorruptMarker
+	ErrRaftDataLost        = membership.ErrRaftDataLost
+	ErrRecoveryInterrupted = membership.ErrRecoveryInterrupted
+	ErrSuperseded          = membership.ErrSuperseded
 
-	// ErrDiskHangs: a write to the Raft log took longer than Timing.Disk.
-	ErrDiskHangs = errors.New("the disk of the Raft log hangs; this peer stops so that another can lead: look at the disk, then start it again")
+	// ErrDiskHung: a write to the Raft log took longer than Timing.DiskTimeout.
+	ErrDiskHung = errors.New("the disk of the Raft log hangs; this peer stops so that another can lead: look at the disk, then start it again")
 	// ErrNoProgress: Raft on this peer makes no progress although it could. The peer must be
 	// started again. Its data is intact.
 	ErrNoProgress = errors.New("this peer makes no progress and must be started again")
@@ -58,34 +58,34 @@ var (
 // Errors of the membership: of changes, of peers that do not form or join, and of work on stopped
 // peers.
 var (
-	ErrNotCaughtUp    = membership.ErrNotCaughtUp
-	ErrQuorumAtRisk   = membership.ErrQuorumAtRisk
-	ErrChangeUnderWay = membership.ErrChangeUnderWay
-	ErrMember         = membership.ErrMember
-	ErrInvalidChange  = membership.ErrInvalidChange
-	ErrAddress        = membership.ErrAddress
-	ErrSilentPeer     = mux.ErrSilentPeer
+	ErrNotCaughtUp            = membership.ErrNotCaughtUp
+	ErrQuorumAtRisk           = membership.ErrQuorumAtRisk
+	ErrChangeInProgress       = membership.ErrChangeInProgress
+	ErrMemberExists           = membership.ErrMemberExists
+	ErrInvalidChange          = membership.ErrInvalidChange
+	ErrAddressUnreachable     = membership.ErrAddressUnreachable
+	ErrTransferTargetNotReady = mux.ErrTransferTargetNotReady
 
-	ErrNotAdmitted  = membership.ErrNotAdmitted
-	ErrLevel        = membership.ErrLevel
-	ErrWiped        = membership.ErrWiped
-	ErrPeersDiffer  = membership.ErrPeersDiffer
-	ErrRemoved      = membership.ErrRemoved
-	ErrColdStart    = membership.ErrColdStart
-	ErrNotRestoring = membership.ErrNotRestoring
+	ErrNotAdmitted         = membership.ErrNotAdmitted
+	ErrFormatLevelTooNew   = membership.ErrFormatLevelTooNew
+	ErrVoterWiped          = membership.ErrVoterWiped
+	ErrPeerListMismatch    = membership.ErrPeerListMismatch
+	ErrRemoved             = membership.ErrRemoved
+	ErrColdStart           = membership.ErrColdStart
+	ErrRestoreFlagMismatch = membership.ErrRestoreFlagMismatch
 
-	ErrNewerPeer        = membership.ErrNewerPeer
-	ErrNothingToRecover = membership.ErrNothingToRecover
-	ErrDirExists        = membership.ErrDirExists
+	ErrOtherPeerHasNewerData = membership.ErrOtherPeerHasNewerData
+	ErrNothingToRecover      = membership.ErrNothingToRecover
+	ErrDirNotEmpty           = membership.ErrDirNotEmpty
 )
 
-// ErrCorruptLog means that an entry of the Raft log is missing or does not match its checksum.
+// CorruptLogError means that an entry of the Raft log is missing or does not match its checksum.
 // Start returns it. Err returns it when the damage was found later and stopped the peer.
-type ErrCorruptLog = storage.ErrCorruptLog
+type CorruptLogError = storage.CorruptLogError
 
-// ErrContradicted means that a leader contradicts entries that this peer knows to be committed. The
+// CommitConflictError means that a leader contradicts entries that this peer knows to be committed. The
 // peer has stopped before it deleted any of them.
-type ErrContradicted = storage.ErrContradicted
+type CommitConflictError = storage.CommitConflictError
 
 // RemoteError is the error that another peer's handler returned to Call.
 type RemoteError struct {

@@ -28,7 +28,7 @@ func (c *testCluster) forge(id string, from uint64) {
 	must(c.t, store.DeleteRange(from, last))
 	term += 10
 	for i := from; i <= last+5; i++ {
-		must(c.t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.Envelope([][]byte{[]byte("forged")})}))
+		must(c.t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.EncodeCommands([][]byte{[]byte("forged")})}))
 	}
 	must(c.t, store.Stable.SetTerm(term))
 }
@@ -64,7 +64,7 @@ func TestSlowForgedDiskDeletesNothing(t *testing.T) {
 				case <-time.After(20 * time.Second):
 					t.Fatalf("%s goes on: %+v", id, n.Status())
 				}
-				var contradicted *ErrContradicted
+				var contradicted *CommitConflictError
 				if err := n.Err(); !errors.As(err, &contradicted) || contradicted.Leader != "n1" || contradicted.Index > revoked.Index {
 					t.Fatalf("%s stopped because of %v", id, err)
 				}
@@ -101,7 +101,7 @@ func TestSlowForgedSnapshotIsNotInstalled(t *testing.T) {
 	_, transport := raft.NewInmemTransport("")
 	sink, err := data.Snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, transport)
 	must(t, err)
-	must(t, raftfsm.Write(sink, journalSnapshot{index: index}, index, term))
+	must(t, raftfsm.WriteSnapshot(sink, journalSnapshot{index: index}, index, term))
 	must(t, data.Log.Stable.SetTerm(term))
 	must(t, data.Close())
 

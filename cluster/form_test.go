@@ -70,11 +70,11 @@ func TestPeersWithDifferentListsDoNotForm(t *testing.T) {
 	c.startAll()
 	for _, id := range []string{"n1", "n3"} {
 		eventually(t, id+" says that the lists differ", func() bool {
-			return errors.Is(c.nodes[id].Status().Problem, ErrPeersDiffer)
+			return errors.Is(c.nodes[id].Status().Problem, ErrPeerListMismatch)
 		})
 	}
 	for id, n := range c.nodes {
-		if s := n.Status(); s.Formed || s.State != Forming {
+		if s := n.Status(); s.Formed || s.State != StateForming {
 			t.Errorf("%s formed: %+v", id, s)
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
@@ -119,9 +119,9 @@ func TestWipedPeerIsRefused(t *testing.T) {
 			must(t, os.RemoveAll(filepath.Join(c.dir, id)))
 			c.start(id)
 			eventually(t, "the wiped peer says so", func() bool {
-				return errors.Is(c.nodes[id].Status().Problem, ErrWiped)
+				return errors.Is(c.nodes[id].Status().Problem, ErrVoterWiped)
 			})
-			if s := c.nodes[id].Status(); s.Formed || s.State != Forming {
+			if s := c.nodes[id].Status(); s.Formed || s.State != StateForming {
 				t.Errorf("wiped peer: %+v", s)
 			}
 			c.propose(c.nodes["n2"], "b")
@@ -134,13 +134,13 @@ func TestWipedPeerIsRefused(t *testing.T) {
 			c.stop("n1") // the coordinator repeats that it is ready
 			c.start("n1")
 			eventually(t, "the coordinator names the wiped peer", func() bool {
-				return errors.Is(c.nodes["n1"].Status().Problem, ErrWiped)
+				return errors.Is(c.nodes["n1"].Status().Problem, ErrVoterWiped)
 			})
 		})
 	}
 }
 
-func TestDataOfAnotherCluster(t *testing.T) {
+func TestDataOfAnotherClusterIsRejected(t *testing.T) {
 	t.Parallel()
 	a, b := newTestCluster(t, "n1", "n2", "n3"), newTestCluster(t, "n1", "n2", "n3")
 	for _, c := range []*testCluster{a, b} {
@@ -164,14 +164,14 @@ func TestDataOfAnotherCluster(t *testing.T) {
 }
 
 // The problem would stay after the caller has gone, and hide later ones.
-func TestForeignCallerIsNoProblemOfARunningPeer(t *testing.T) {
+func TestForeignCallerDoesNotAffectRunningPeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2")
 	c.startAll()
 	called := c.nodes["n2"]
 	c.leader()
 	eventually(t, "n2 refuses to form another cluster", func() bool {
-		conn, err := c.nodes["n1"].port.Ready(t.Context(), "n2")
+		conn, err := c.nodes["n1"].mux.BulkConn(t.Context(), "n2")
 		if err != nil {
 			return false
 		}
@@ -226,7 +226,7 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 
 	must(t, membership.WriteMarker(dir, marker))
 	must(t, os.Rename(filepath.Join(dir, storage.LogFile), filepath.Join(dir, "kept")))
-	if err := c.tryStart("n1"); !errors.Is(err, ErrLostData) {
+	if err := c.tryStart("n1"); !errors.Is(err, ErrRaftDataLost) {
 		t.Errorf("marker without Raft data: %v", err)
 	}
 

@@ -7,20 +7,20 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// futures counts the requests that the Raft library still has to answer. The library answers all
+// futureTracker counts the requests that the Raft library still has to answer. The library answers all
 // requests while it runs, but may forget some when it shuts down. So a peer that stops waits for
 // the answers first. Safe for concurrent use.
-type futures struct {
-	life *life
-	wg   sync.WaitGroup // requests in flight
+type futureTracker struct {
+	lifecycle *lifecycle
+	wg        sync.WaitGroup // requests in flight
 
 	mu     sync.Mutex // guards closed
 	closed bool
 }
 
-// begin reports whether a new request may start, and counts it. It returns false once the peer
+// tryAdd reports whether a new request may start, and counts it. It returns false once the peer
 // stops. After true, the caller must call wg.Done when the request has ended.
-func (f *futures) begin() bool {
+func (f *futureTracker) tryAdd() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.closed {
@@ -32,13 +32,13 @@ func (f *futures) begin() bool {
 
 // await returns the library's answer. It returns ErrRaftShutdown when the library has shut down
 // without an answer.
-func (f *futures) await(request raft.Future) error {
+func (f *futureTracker) await(request raft.Future) error {
 	answer := make(chan error, 1)
 	go func() { answer <- request.Error() }()
 	select {
 	case err := <-answer:
 		return err
-	case <-f.life.raftGone:
+	case <-f.lifecycle.raftStopped:
 	}
 	select {
 	case err := <-answer:
@@ -49,7 +49,7 @@ func (f *futures) await(request raft.Future) error {
 }
 
 // drain refuses new requests. It waits at most limit for those in flight.
-func (f *futures) drain(limit time.Duration) {
+func (f *futureTracker) drain(limit time.Duration) {
 	f.mu.Lock()
 	f.closed = true
 	f.mu.Unlock()
@@ -62,8 +62,8 @@ func (f *futures) drain(limit time.Duration) {
 	defer t.Stop()
 	select {
 	case <-done:
-	case <-f.life.hangs: // they will never be answered
+	case <-f.lifecycle.raftHung: // they will never be answered
 	case <-t.C:
-		f.life.log.Warn("proposals are still under way; their outcome stays unknown")
+		f.lifecycle.log.Warn("proposals are still under way; their outcome stays unknown")
 	}
 }

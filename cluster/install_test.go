@@ -69,7 +69,7 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 		manual(id, cfg)
 		cfg.SnapshotBytes = 64 << 10
 		if id == "n3" && c.stopped.Load() {
-			handTicked(id, cfg)
+			withManualWatchdogTicks(id, cfg)
 			cfg.StateMachine.(*journal).holdRestore = release
 		}
 	}
@@ -108,7 +108,7 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 		t.Errorf("proposed meanwhile: %v", err)
 	}
 	c.same()
-	if s := l.Status(); s.State != Leads || s.Term != term {
+	if s := l.Status(); s.State != StateLeader || s.Term != term {
 		t.Errorf("leadership was lost: %v in term %d, was %d", s.State, s.Term, term)
 	}
 	// The leader may have another snapshot by now, but none is restored twice.
@@ -116,8 +116,8 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	eventually(t, "each restored snapshot to be counted as one install", func() bool {
 		j.mu.Lock()
 		defer j.mu.Unlock()
-		installs, once := late.Stats().Installed, slices.Compact(slices.Clone(j.restored))
-		return len(once) == len(j.restored) && installs.Count == uint64(len(once)) && installs.Took > 0 && installs.Bytes > 0
+		installs, once := late.Stats().SnapshotsInstalled, slices.Compact(slices.Clone(j.restored))
+		return len(once) == len(j.restored) && installs.Count == uint64(len(once)) && installs.LastDuration > 0 && installs.LastBytes > 0
 	})
 	if s := late.Status(); len(s.Alarms) > 0 {
 		t.Errorf("alarms %v", s.Alarms)
@@ -131,7 +131,7 @@ func TestSlowInstallWithoutResponderCostsTheLeader(t *testing.T) {
 	defer close(release)
 	slow := ""
 	c, l, late := behind(t, func(id string, cfg *Config) {
-		cfg.Timing, cfg.unsafeNoResponder = patient, true
+		cfg.Timing, cfg.disableHeartbeatResponder = patient, true
 		if id == slow {
 			cfg.StateMachine.(*journal).holdRestore = release
 		}
@@ -141,7 +141,7 @@ func TestSlowInstallWithoutResponderCostsTheLeader(t *testing.T) {
 	c.start(late)
 	eventually(t, "the restore to begin", func() bool { return restores(c.sms[late]) == 1 })
 	c.stop(other.cfg.ID)
-	eventually(t, "leadership to be lost", func() bool { return l.Status().State != Leads })
+	eventually(t, "leadership to be lost", func() bool { return l.Status().State != StateLeader })
 }
 
 func restores(j *journal) int {
@@ -230,7 +230,7 @@ func withTail(t *testing.T, end func(first, last uint64) uint64) (c *testCluster
 	first, _, err := l.data.Log.Bounds()
 	must(t, err)
 	for i := last + 1; i <= end(first, l.Status().LastIndex); i++ {
-		must(t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.Envelope([][]byte{[]byte("never")})}))
+		must(t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.EncodeCommands([][]byte{[]byte("never")})}))
 	}
 	return c, l, late
 }

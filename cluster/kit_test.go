@@ -283,7 +283,7 @@ func steady(_ string, c *Config) {
 // manual is for tests in which no pause of the machine may change the leader. Its timeouts are as long as
 // a test waits for anything, so elections happen only through elect.
 func manual(_ string, c *Config) {
-	c.Timing = Timing{Heartbeat: time.Minute, Election: time.Minute, Lease: time.Minute, Stall: time.Minute, Disk: time.Minute}
+	c.Timing = Timing{Heartbeat: time.Minute, Election: time.Minute, Lease: time.Minute, DiskStall: time.Minute, DiskTimeout: time.Minute}
 }
 
 // elect makes the peer id start an election, as a transfer of leadership does, and waits until it leads.
@@ -291,9 +291,9 @@ func manual(_ string, c *Config) {
 func (c *testCluster) elect(id string) *Node {
 	c.t.Helper()
 	for _, n := range c.nodes {
-		eventually(c.t, "Raft runs", directory{n.members, n}.RaftRuns)
+		eventually(c.t, "Raft runs", peerDirectory{n.members, n}.IsRaftRunning)
 	}
-	c.nodes[id].transport.Offer(raft.RPC{
+	c.nodes[id].transport.Deliver(raft.RPC{
 		Command:  &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}},
 		RespChan: make(chan raft.RPCResponse, 1),
 	})
@@ -462,7 +462,7 @@ func (c *testCluster) leader() *Node {
 	eventually(c.t, "a leader that all follow", func() bool {
 		l = nil
 		for _, n := range c.nodes {
-			if s := n.Status(); s.State == Leads {
+			if s := n.Status(); s.State == StateLeader {
 				l = n
 			}
 		}
@@ -470,7 +470,7 @@ func (c *testCluster) leader() *Node {
 			return false
 		}
 		for _, n := range c.nodes {
-			if n.leader() != l.cfg.ID {
+			if n.leaderID() != l.cfg.ID {
 				return false
 			}
 		}

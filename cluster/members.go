@@ -15,16 +15,16 @@ type (
 	// Member is a server in the latest configuration. Before the cluster forms, it is a configured
 	// peer.
 	Member = membership.Member
-	// Origin is a place outside the cluster that has a state for a new cluster.
-	Origin = membership.Origin
-	// Attempt is one attempt of a set of peers to begin an incarnation.
-	Attempt = membership.Attempt
-	// Seeding describes the content of a new data directory.
-	Seeding = membership.Seeding
-	// Report describes the content of a peer's data directory.
-	Report = membership.Report
-	// Recovery holds the parameters of Recover.
-	Recovery = membership.Recovery
+	// RestoreSource is a place outside the cluster that has a state for a new cluster.
+	RestoreSource = membership.RestoreSource
+	// ColdStartAttempt is one attempt of a set of peers to begin an incarnation.
+	ColdStartAttempt = membership.ColdStartAttempt
+	// SeedOptions describes the content of a new data directory.
+	SeedOptions = membership.SeedOptions
+	// DataDirReport describes the content of a peer's data directory.
+	DataDirReport = membership.DataDirReport
+	// RecoverOptions holds the parameters of Recover.
+	RecoverOptions = membership.RecoverOptions
 	// NotCaughtUpError is ErrNotCaughtUp with the learner's indexes.
 	NotCaughtUpError = membership.NotCaughtUpError
 	// QuorumError is ErrQuorumAtRisk with the peers that do not answer.
@@ -32,21 +32,21 @@ type (
 )
 
 // Seed creates the data directory of a peer that is a cluster of its own: see membership.Seed.
-func Seed(ctx context.Context, s Seeding) error { return membership.Seed(ctx, s) }
+func Seed(ctx context.Context, s SeedOptions) error { return membership.Seed(ctx, s) }
 
 // InspectData describes the data directory of a stopped peer: see membership.InspectData.
-func InspectData(ctx context.Context, dir string) (Report, error) {
+func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
 	return membership.InspectData(ctx, dir)
 }
 
-// IncarnationOf returns the incarnation of the data in dir, or 0 if there is none. The peer may run.
-func IncarnationOf(dir string) (uint64, error) {
+// ReadIncarnation returns the incarnation of the data in dir, or 0 if there is none. The peer may run.
+func ReadIncarnation(dir string) (uint64, error) {
 	m, err := membership.ReadMarker(dir)
 	return m.GetIncarnation(), err
 }
 
 // Recover turns a stopped peer into a cluster of its own: see membership.Recover.
-func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64, err error) {
+func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incarnation uint64, err error) {
 	return membership.Recover(ctx, r)
 }
 
@@ -56,30 +56,30 @@ func (n *Node) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {
 	return n.members.Identity()
 }
 
-// configured reports a committed change of the members, unless an earlier run has seen it.
-func (n *Node) configured(index uint64, c raft.Configuration) {
-	if n.cfg.MembersChanged != nil && index > n.replayed {
-		n.cfg.MembersChanged(index, membersOf(c))
+// onConfigurationCommitted reports a committed change of the members, unless an earlier run has seen it.
+func (n *Node) onConfigurationCommitted(index uint64, c raft.Configuration) {
+	if n.cfg.OnMembersChanged != nil && index > n.commitIndexAtStart {
+		n.cfg.OnMembersChanged(index, membersFromConfiguration(c))
 	}
 }
 
-func membersOf(c raft.Configuration) (list []Member) {
+func membersFromConfiguration(c raft.Configuration) (list []Member) {
 	for _, s := range c.Servers {
 		list = append(list, Member{ID: string(s.ID), Address: string(s.Address), Voter: s.Suffrage == raft.Voter})
 	}
 	return list
 }
 
-// Removed reports whether this peer knows that it is no longer a member.
-func (n *Node) Removed() bool { return n.members.Removed() }
+// IsRemoved reports whether this peer knows that it is no longer a member.
+func (n *Node) IsRemoved() bool { return n.members.IsRemoved() }
 
 // AddLearner makes the peer id, which answers at address, a member without a vote. The peer itself
 // may start before or after this call; see Config.Join. Adding it again is not an error.
 //
 // AddLearner, Promote, Demote, Remove and Transfer may be called at any peer, and the leader makes
-// the change. ctx bounds them (Timing.Patience when it has no deadline).
+// the change. ctx bounds them (Timing.RequestTimeout when it has no deadline).
 //
-// Errors, besides those of each method: ErrChangeUnderWay, ErrUnknownPeer, ErrNoLeader and
+// Errors, besides those of each method: ErrChangeInProgress, ErrUnknownPeer, ErrNoLeader and
 // ErrNotReady mean that nothing was changed. After ErrUnknownOutcome, Status.Members shows whether
 // the change was made.
 func (n *Node) AddLearner(ctx context.Context, id, address string) error {
@@ -96,5 +96,7 @@ func (n *Node) Demote(ctx context.Context, id string) error { return n.members.D
 // Remove takes a member out of the cluster. For a voter, the conditions of Demote apply.
 func (n *Node) Remove(ctx context.Context, id string) error { return n.members.Remove(ctx, id) }
 
-// Transfer does the same as TransferLeadership, but may be called at any peer.
-func (n *Node) Transfer(ctx context.Context, to string) error { return n.members.Transfer(ctx, to) }
+// RequestTransfer does the same as TransferLeadership, but may be called at any peer.
+func (n *Node) RequestTransfer(ctx context.Context, to string) error {
+	return n.members.Transfer(ctx, to)
+}

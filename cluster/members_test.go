@@ -91,7 +91,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 	c.start("n4")
 	n4 := c.nodes["n4"]
 	eventually(t, "the joiner says that it waits", func() bool { return errors.Is(n4.Status().Problem, ErrNotAdmitted) })
-	if s := n4.Status(); s.State != Forming || s.Formed {
+	if s := n4.Status(); s.State != StateForming || s.Formed {
 		t.Errorf("before it was added: %+v", s)
 	}
 	if _, err := os.Stat(filepath.Join(c.dir, "n4", membership.MarkerFile)); !os.IsNotExist(err) {
@@ -103,7 +103,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 		t.Errorf("%d commands", len(got))
 	}
 	eventually(t, "the learner has a snapshot", func() bool { return n4.Status().SnapshotIndex != 0 })
-	if s := n4.Status(); s.Problem != nil || s.State != Follower {
+	if s := n4.Status(); s.Problem != nil || s.State != StateFollower {
 		t.Errorf("the learner: %+v", s)
 	}
 	if voter, known := c.member(l, "n4"); voter || !known {
@@ -120,13 +120,13 @@ func TestJoinPromoteRemove(t *testing.T) {
 	c.propose(n4, "by the learner")
 
 	// A learner cannot lead, but a voter can.
-	if err := f.Transfer(short(t), "n4"); !errors.Is(err, ErrUnknownPeer) {
+	if err := f.RequestTransfer(short(t), "n4"); !errors.Is(err, ErrUnknownPeer) {
 		t.Errorf("leadership for a learner: %v", err)
 	}
 	c.promoted(f, "n4")
 	must(t, f.Promote(short(t), "n4"))
-	must(t, f.Transfer(short(t), "n4"))
-	eventually(t, "the new voter leads", func() bool { return n4.leads() })
+	must(t, f.RequestTransfer(short(t), "n4"))
+	eventually(t, "the new voter leads", func() bool { return n4.isLeader() })
 	c.propose(f, "led by n4")
 
 	// After a restart, the peer is still a voter, although Join is still configured.
@@ -140,7 +140,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 	must(t, c.leaderIs("n4").Remove(short(t), "n4"))
 	eventually(t, "the removed peer says so", func() bool {
 		s := n4.Status()
-		return s.State == Removed && errors.Is(s.Problem, ErrRemoved)
+		return s.State == StateRemoved && errors.Is(s.Problem, ErrRemoved)
 	})
 	if _, err := n4.WaitRead(short(t)); !errors.Is(err, ErrRemoved) || !errors.Is(err, ErrNotReady) {
 		t.Errorf("a removed peer reads: %v", err)
@@ -155,7 +155,7 @@ func TestJoinPromoteRemove(t *testing.T) {
 	// Its data is still valid. Added again, it continues from there.
 	must(t, f.AddLearner(short(t), "n4", address))
 	c.same()
-	eventually(t, "it is a member again", func() bool { s := n4.Status(); return s.State == Follower && s.Problem == nil })
+	eventually(t, "it is a member again", func() bool { s := n4.Status(); return s.State == StateFollower && s.Problem == nil })
 }
 
 // leaderIs makes the peer id the leader.
@@ -167,7 +167,7 @@ func (c *testCluster) leaderIs(id string) *Node {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		_ = c.leader().Transfer(ctx, id)
+		_ = c.leader().RequestTransfer(ctx, id)
 		return false
 	})
 	return c.nodes[id]
@@ -231,7 +231,7 @@ func TestSlowRemovalBelowAQuorumIsRefused(t *testing.T) {
 	}
 	must(t, c.nodes["n2"].Remove(short(t), "n3")) // a dead member may be removed
 	must(t, c.nodes["n2"].Demote(short(t), "n1")) // n1 leads, and hands leadership over first
-	eventually(t, "n2 leads alone", func() bool { return c.nodes["n2"].leads() })
+	eventually(t, "n2 leads alone", func() bool { return c.nodes["n2"].isLeader() })
 	if voter, known := c.member(c.nodes["n2"], "n1"); voter || !known {
 		t.Error("n1 is no learner")
 	}
@@ -261,7 +261,7 @@ func TestLearnerThatLagsIsNotPromoted(t *testing.T) {
 	must(t, l.AddLearner(short(t), "n4", c.joiner("n4")))
 	// The learner has not started yet.
 	var behind *NotCaughtUpError
-	if err := l.Promote(short(t), "n4"); !errors.As(err, &behind) || behind.Commit < 10 || behind.Bound == 0 {
+	if err := l.Promote(short(t), "n4"); !errors.As(err, &behind) || behind.Commit < 10 || behind.MaxLag == 0 {
 		t.Errorf("promote a learner that is not there: %v", err)
 	}
 	c.tune = func(id string, cfg *Config) {
@@ -272,7 +272,7 @@ func TestLearnerThatLagsIsNotPromoted(t *testing.T) {
 		}
 	}
 	c.start("n4")
-	eventually(t, "the learner hears the leader", func() bool { return c.nodes["n4"].leader() != "" })
+	eventually(t, "the learner hears the leader", func() bool { return c.nodes["n4"].leaderID() != "" })
 	if err := c.follower().Promote(short(t), "n4"); !errors.As(err, &behind) || behind.Applied != 0 {
 		t.Errorf("promote an empty learner: %v", err)
 	}
@@ -296,9 +296,9 @@ func TestWipedVoterRejoinsAsLearner(t *testing.T) {
 			must(t, os.RemoveAll(filepath.Join(c.dir, id)))
 			c.start(id) // with the configuration for forming
 			n := c.nodes[id]
-			eventually(t, "the wiped voter says so", func() bool { return errors.Is(n.Status().Problem, ErrWiped) })
+			eventually(t, "the wiped voter says so", func() bool { return errors.Is(n.Status().Problem, ErrVoterWiped) })
 			err := c.nodes["n2"].AddLearner(short(t), id, c.address(id))
-			if !errors.Is(err, ErrMember) {
+			if !errors.Is(err, ErrMemberExists) {
 				t.Errorf("added while it is a voter: %v", err)
 			}
 			must(t, c.nodes["n2"].Remove(short(t), id))
@@ -328,7 +328,7 @@ func TestSlowPeersJoinByThemselves(t *testing.T) {
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
 		cfg.AutoJoin, cfg.Advertise = "n[1-5]", c.joins[id]
-		cfg.TakeIn = func(ctx context.Context, _, id, address string) error {
+		cfg.AutoAddPeer = func(ctx context.Context, _, id, address string) error {
 			return takeIn(c.started(cfg.ID), ctx, id, address)
 		}
 	}
@@ -342,7 +342,7 @@ func TestSlowPeersJoinByThemselves(t *testing.T) {
 		t.Helper()
 		eventually(t, what, func() bool { // a vote is seen a little before the change that gives it is over
 			err := do()
-			if err != nil && !errors.Is(err, ErrChangeUnderWay) {
+			if err != nil && !errors.Is(err, ErrChangeInProgress) {
 				t.Fatalf("%s: %v", what, err)
 			}
 			return err == nil
@@ -364,7 +364,7 @@ func TestSlowPeersJoinByThemselves(t *testing.T) {
 		c.stop(id)
 		must(t, os.RemoveAll(filepath.Join(c.dir, id)))
 		c.start(id)
-		eventually(t, "the wiped voter says so", func() bool { return errors.Is(c.nodes[id].Status().Problem, ErrWiped) })
+		eventually(t, "the wiped voter says so", func() bool { return errors.Is(c.nodes[id].Status().Problem, ErrVoterWiped) })
 		change("remove "+id, func() error { return c.nodes["n2"].Remove(short(t), id) })
 		votes(id)
 	}
@@ -386,7 +386,7 @@ func TestSlowPeersJoinByThemselves(t *testing.T) {
 
 // A voter comes back at another address. The configuration of the other peers still has the old
 // address, but the log has the new one.
-func TestMemberThatMoved(t *testing.T) {
+func TestMemberAddressChangeIsRecorded(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -413,7 +413,7 @@ func TestMemberThatMoved(t *testing.T) {
 
 // All other members were replaced while a peer was down. The peer does not know the members that
 // call it. It accepts them once its settings name one of them.
-func TestSlowAwayWhileAllOthersWereReplaced(t *testing.T) {
+func TestSlowPeerRejoinsAfterAllOthersWereReplaced(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = steady
@@ -470,7 +470,7 @@ func TestConcurrentChanges(t *testing.T) {
 		i++
 		wg.Go(func() {
 			err := at.AddLearner(short(t), id, address)
-			if err != nil && !errors.Is(err, ErrChangeUnderWay) {
+			if err != nil && !errors.Is(err, ErrChangeInProgress) {
 				t.Errorf("%s: %v", id, err)
 			}
 			mu.Lock()
@@ -491,13 +491,13 @@ func TestConcurrentChanges(t *testing.T) {
 		t.Error("none was made")
 	}
 	// The precondition itself: the configuration is no longer the newest.
-	log := memberLog{l}
+	log := membershipAdapter{l}
 	index, _, err := log.ConfigurationIndex()
 	must(t, err)
-	if err := log.Change(short(t), raft.AddNonvoter, raft.Server{ID: "late", Address: "127.0.0.1:1"}, index-1); !errors.Is(err, ErrChangeUnderWay) {
+	if err := log.Change(short(t), raft.AddNonvoter, raft.Server{ID: "late", Address: "127.0.0.1:1"}, index-1); !errors.Is(err, ErrChangeInProgress) {
 		t.Errorf("on an old configuration: %v", err)
 	}
-	must(t, l.snapshot(l.raft.Load())) // a snapshot also has the index
+	must(t, l.takeSnapshot(l.raft.Load())) // a snapshot also has the index
 	if again, _, err := log.ConfigurationIndex(); err != nil || again != index {
 		t.Errorf("index %d, then %d (%v)", index, again, err)
 	}
@@ -512,8 +512,8 @@ func TestAdditionsAreChecked(t *testing.T) {
 		id, address string
 		want        error
 	}{
-		"a voter":         {"n1", "127.0.0.1:1", ErrMember},
-		"another's place": {"n2", c.peers[0].Address, ErrMember},
+		"a voter":         {"n1", "127.0.0.1:1", ErrMemberExists},
+		"another's place": {"n2", c.peers[0].Address, ErrMemberExists},
 		"no id":           {"", "127.0.0.1:1", ErrInvalidChange},
 		"a path":          {"a/b", "127.0.0.1:1", ErrInvalidChange},
 		"no address":      {"n2", "", ErrInvalidChange},
@@ -526,14 +526,14 @@ func TestAdditionsAreChecked(t *testing.T) {
 }
 
 // A peer with a wrong id, another cluster's data, or an old version cannot join.
-func TestSlowJoinersThatMayNot(t *testing.T) {
+func TestSlowIneligiblePeersCannotJoin(t *testing.T) {
 	t.Parallel()
 	c, other := newTestCluster(t, "n1"), newTestCluster(t, "n1")
 	c.tune = func(id string, cfg *Config) {
-		cfg.Levels = func() (uint32, uint32) { return 3, 3 }
+		cfg.FormatLevels = func() (uint32, uint32) { return 3, 3 }
 		switch id {
 		case "old":
-			cfg.Levels = func() (uint32, uint32) { return 2, 2 }
+			cfg.FormatLevels = func() (uint32, uint32) { return 2, 2 }
 		case "liar":
 			cfg.Security = c.ca.Identity(t, "n7")
 		}
@@ -554,7 +554,7 @@ func TestSlowJoinersThatMayNot(t *testing.T) {
 	must(t, os.Rename(filepath.Join(other.dir, "foreign"), filepath.Join(c.dir, "foreign")))
 
 	c.start("old", "liar", "foreign")
-	for id, want := range map[string]error{"old": ErrLevel, "liar": ErrWrongPeer, "foreign": ErrForeignData} {
+	for id, want := range map[string]error{"old": ErrFormatLevelTooNew, "liar": ErrWrongPeer, "foreign": ErrForeignData} {
 		n := c.nodes[id]
 		eventually(t, id+" says why", func() bool { return errors.Is(n.Status().Problem, want) })
 		if c.sms[id].has("a") {

@@ -255,10 +255,10 @@ func TestStaleLeaderCannotRead(t *testing.T) {
 	c.net.cut("n1", "n2")
 	c.net.cut("n1", "n3")
 	eventually(t, "another leader", func() bool {
-		return c.nodes["n2"].Status().State == Leads || c.nodes["n3"].Status().State == Leads
+		return c.nodes["n2"].Status().State == StateLeader || c.nodes["n3"].Status().State == StateLeader
 	})
 	r := c.propose(c.nodes["n2"], "newer")
-	if s := c.nodes["n1"].Status(); s.State != Leads {
+	if s := c.nodes["n1"].Status(); s.State != StateLeader {
 		t.Fatalf("the old leader found out too early: %+v", s)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 500*time.Millisecond)
@@ -274,33 +274,33 @@ func TestLearnersDoNotCount(t *testing.T) {
 		{ID: "a", Suffrage: raft.Voter}, {ID: "b", Suffrage: raft.Voter}, {ID: "c", Suffrage: raft.Voter},
 		{ID: "l", Suffrage: raft.Nonvoter}, {ID: "s", Suffrage: raft.Staging},
 	}}
-	v := newTally(conf, "a")
-	if v.won() || len(v.waiting) != 2 {
+	v := newVoteTally(conf, "a")
+	if v.hasQuorum() || len(v.waiting) != 2 {
 		t.Fatalf("%+v", v)
 	}
 	v.count("l", true)
 	v.count("s", true)
 	v.count("a", true) // the peer's own vote counts only once
 	v.count("x", true)
-	if v.won() {
+	if v.hasQuorum() {
 		t.Error("won without a voter")
 	}
 	v.count("b", false)
 	v.count("b", true) // only the first answer of a voter counts
-	if v.won() || v.lost() {
+	if v.hasQuorum() || v.isQuorumImpossible() {
 		t.Errorf("after one no: %+v", v)
 	}
 	v.count("c", true)
-	if !v.won() {
+	if !v.hasQuorum() {
 		t.Error("two of three is a majority")
 	}
-	if w := newTally(conf, "l"); w.yes != 0 || w.need != 2 {
+	if w := newVoteTally(conf, "l"); w.yes != 0 || w.need != 2 {
 		t.Errorf("a learner's own tally: %+v", w)
 	}
-	w := newTally(conf, "a")
+	w := newVoteTally(conf, "a")
 	w.count("b", false)
 	w.count("c", false)
-	if !w.lost() {
+	if !w.isQuorumImpossible() {
 		t.Error("two of three said no")
 	}
 }
@@ -384,11 +384,11 @@ func TestLostLogBesideASnapshot(t *testing.T) {
 	c.startAll()
 	l := c.leader()
 	c.propose(l, "only")
-	must(t, l.snapshot(l.raft.Load()))
+	must(t, l.takeSnapshot(l.raft.Load()))
 	id := l.cfg.ID
 	c.stop(id)
 	must(t, os.Remove(filepath.Join(c.dir, id, storage.LogFile)))
-	if err := c.tryStart(id); !errors.Is(err, ErrLostData) {
+	if err := c.tryStart(id); !errors.Is(err, ErrRaftDataLost) {
 		t.Errorf("a peer started without its term and vote: %v", err)
 	}
 }
@@ -405,7 +405,7 @@ func TestReadAfterASnapshotThatEndsInABarrier(t *testing.T) {
 	for range 3 {
 		must(t, r.Barrier(time.Second).Error())
 	}
-	must(t, l.snapshot(r))
+	must(t, l.takeSnapshot(r))
 	if s := l.Status(); s.SnapshotIndex <= s.AppliedIndex {
 		t.Fatalf("the snapshot does not end in a barrier: %+v", s)
 	}
@@ -448,7 +448,7 @@ func TestCorruptEntryAtStart(t *testing.T) {
 		return b.Put(key, v)
 	}))
 	must(t, db.Close())
-	var corrupt *ErrCorruptLog
+	var corrupt *CorruptLogError
 	if err := c.tryStart("n1"); !errors.As(err, &corrupt) || corrupt.File != path || corrupt.Index != uint64(key[7]) {
 		t.Errorf("flipped bit: %v", err)
 	}
@@ -477,10 +477,10 @@ func TestSlowCorruptEntryAtRunTimeStopsThePeer(t *testing.T) {
 		c.propose(l, fmt.Sprint(i))
 	}
 	var e raft.Log
-	must(t, l.data.Log.Unchecked().GetLog(bad, &e))
+	must(t, l.data.Log.RawStore().GetLog(bad, &e))
 	e.Data = append([]byte(nil), e.Data...)
 	e.Data[len(e.Data)-1] ^= 1
-	must(t, l.data.Log.Unchecked().StoreLog(&e))
+	must(t, l.data.Log.RawStore().StoreLog(&e))
 	c.start(f.cfg.ID) // this peer needs the damaged entry
 	select {
 	case <-l.Done():
@@ -488,7 +488,7 @@ func TestSlowCorruptEntryAtRunTimeStopsThePeer(t *testing.T) {
 	case <-time.After(time.Minute):
 		t.Fatal("the peer goes on with a damaged log")
 	}
-	var corrupt *ErrCorruptLog
+	var corrupt *CorruptLogError
 	if err := l.Err(); !errors.As(err, &corrupt) || corrupt.Index != bad {
 		t.Errorf("it stopped because of: %v", err)
 	}
@@ -543,7 +543,7 @@ func TestStateMachineThatCannotGoOnStopsThePeer(t *testing.T) {
 		if _, err := n.WaitRead(ctx); !errors.Is(err, ErrStopped) {
 			t.Errorf("read at a stopped peer: %v", err)
 		}
-		if s := n.Status(); s.State != Stopped || s.Problem == nil {
+		if s := n.Status(); s.State != StateStopped || s.Problem == nil {
 			t.Errorf("%+v", s)
 		}
 	}
@@ -562,7 +562,7 @@ func TestHangingDiskStopsThePeer(t *testing.T) {
 	var hung atomic.Pointer[string]
 	release := make(chan struct{})
 	c.tune = func(id string, cfg *Config) {
-		handTicked(id, cfg)
+		withManualWatchdogTicks(id, cfg)
 		cfg.beforeStore = func() error {
 			if at := hung.Load(); at != nil && *at == id {
 				<-release
@@ -579,13 +579,13 @@ func TestHangingDiskStopsThePeer(t *testing.T) {
 		_, err := l.Propose(short(t), []byte("during"))
 		proposed <- err
 	}()
-	eventually(t, "the write to begin", func() bool { return l.data.Log.Writes()%2 == 1 })
+	eventually(t, "the write to begin", func() bool { return l.data.Log.WriteSeq()%2 == 1 })
 	eventually(t, "the watchdog to stop the peer", func() bool { return !tick(l) })
 	if err := <-proposed; !errors.Is(err, ErrUnknownOutcome) {
 		t.Errorf("the proposer was told: %v", err)
 	}
 	<-l.Done()
-	if !errors.Is(l.Err(), ErrDiskHangs) {
+	if !errors.Is(l.Err(), ErrDiskHung) {
 		t.Errorf("it stopped because of %v", l.Err())
 	}
 	delete(c.nodes, l.cfg.ID)
@@ -656,7 +656,7 @@ func TestOverloadIsRefusedEarly(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	var wg sync.WaitGroup
-	for i := range maxQueued + 2000 {
+	for i := range maxQueuedProposals + 2000 {
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
@@ -677,7 +677,7 @@ func TestOverloadIsRefusedEarly(t *testing.T) {
 	cancel()
 	wg.Wait()
 	close(hold)
-	if over.Load() < 1000 || unknown.Load() > inFlight*raftfsm.MaxCommands || unknown.Load() == 0 {
+	if over.Load() < 1000 || unknown.Load() > maxBatchesInFlight*raftfsm.MaxCommands || unknown.Load() == 0 {
 		t.Errorf("%d refused, %d unknown, %d never proposed", over.Load(), unknown.Load(), never.Load())
 	}
 	sm.mu.Lock()
@@ -692,7 +692,7 @@ func TestOverloadIsRefusedEarly(t *testing.T) {
 	}
 }
 
-func TestCalls(t *testing.T) {
+func TestCallReachesPeerHandlers(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
@@ -775,7 +775,7 @@ func TestSlowConnectionsAreReplaced(t *testing.T) {
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
 		steady(id, cfg)
-		cfg.Timing.ConnAge = 200 * time.Millisecond
+		cfg.Timing.MaxConnAge = 200 * time.Millisecond
 	}
 	c.startAll()
 	l := c.leader()
@@ -792,7 +792,7 @@ func TestSlowConnectionsAreReplaced(t *testing.T) {
 		}
 		return len(seen) >= 24
 	})
-	if s := l.Status(); s.State != Leads || s.Term != term {
+	if s := l.Status(); s.State != StateLeader || s.Term != term {
 		t.Errorf("leadership was lost: %+v", s)
 	}
 }

@@ -20,7 +20,7 @@ type Result struct {
 // then on the disks of a majority. Any peer accepts proposals. Proposals made at about the same
 // time share an entry.
 //
-// Propose waits for a leader until ctx ends (Timing.Patience when ctx has no deadline). The caller
+// Propose waits for a leader until ctx ends (Timing.RequestTimeout when ctx has no deadline). The caller
 // must not change command after it calls Propose: it may still be in flight after an error.
 //
 // Errors: ErrNoLeader, ErrNotReady, ErrOverloaded, ErrTooLarge and ErrStopped mean that the command
@@ -29,15 +29,15 @@ func (n *Node) Propose(ctx context.Context, command []byte) (Result, error) {
 	if len(command) > n.cfg.MaxCommandBytes {
 		return Result{}, fmt.Errorf("%w: command of %d bytes, at most %d", ErrTooLarge, len(command), n.cfg.MaxCommandBytes)
 	}
-	if n.members.Removed() {
-		return Result{}, n.whyNoLeader()
+	if n.members.IsRemoved() {
+		return Result{}, n.noLeaderError()
 	}
-	ctx, cancel := n.patient(ctx)
+	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
-	said := &n.queue.said
-	defer said.took.Since(time.Now())
+	said := &n.queue.stats
+	defer said.latency.Since(time.Now())
 	said.bytes.Add(uint64(len(command)))
-	it := newItem(command, false)
+	it := newProposal(command, false)
 	if err := n.queue.add(it); err != nil {
 		said.refused.Add(1)
 		return Result{}, err
@@ -54,43 +54,43 @@ func (n *Node) Propose(ctx context.Context, command []byte) (Result, error) {
 	return out.result, out.err
 }
 
-// patient sets the deadline Timing.Patience on a context that has none.
-func (n *Node) patient(ctx context.Context) (context.Context, context.CancelFunc) {
+// withDefaultTimeout sets the deadline Timing.RequestTimeout on a context that has none.
+func (n *Node) withDefaultTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, n.cfg.Timing.Patience)
+	return context.WithTimeout(ctx, n.cfg.Timing.RequestTimeout)
 }
 
-// item is one waiting proposal. Its state decides what its proposer may be told when it gives up. A
+// proposal is one waiting proposal. Its state decides what its proposer may be told when it gives up. A
 // withdrawn item was queued, and was certainly not proposed. An abandoned item was taken already,
 // and may have been proposed.
-type item struct {
-	command []byte
-	remote  bool // came from a follower, and so is never forwarded again
-	state   atomic.Int32
-	out     chan itemOutcome // capacity 1
+type proposal struct {
+	command     []byte
+	isForwarded bool // came from a follower, and so is never forwarded again
+	state       atomic.Int32
+	result      chan proposalResult // capacity 1
 }
 
 const (
-	itemQueued int32 = iota
-	itemTaken
-	itemWithdrawn
-	itemAbandoned
+	proposalQueued int32 = iota
+	proposalTaken
+	proposalWithdrawn
+	proposalAbandoned
 )
 
-type itemOutcome struct {
+type proposalResult struct {
 	result Result
 	err    error
 }
 
-func newItem(command []byte, remote bool) *item {
-	return &item{command: command, remote: remote, out: make(chan itemOutcome, 1)}
+func newProposal(command []byte, remote bool) *proposal {
+	return &proposal{command: command, isForwarded: remote, result: make(chan proposalResult, 1)}
 }
 
-// proposed counts the answers that proposers at this peer got. Safe for concurrent use.
-type proposed struct {
+// proposalStats counts the answers that proposers at this peer got. Safe for concurrent use.
+type proposalStats struct {
 	applied, refused, unknown atomic.Uint64
 	bytes                     atomic.Uint64     // total size of the commands
-	took                      measure.Histogram // time until the answer
+	latency                   measure.Histogram // time until the answer
 }

@@ -42,14 +42,14 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 		eventually(t, name, func() bool {
 			l, f := c.leader(), c.follower()
 			term := l.Status().Term
-			conn, err := f.port.Ask(l.cfg.ID)
+			conn, err := f.mux.ControlConn(l.cfg.ID)
 			must(t, err)
 			scope := f.members.Scope()
 			if tc.scope != nil {
 				scope = tc.scope(scope)
 			}
 			resp, err := peerpb.NewPeerClient(conn).Propose(context.Background(), &peerpb.ProposeRequest{Scope: scope, Commands: tc.commands})
-			if s := l.Status(); s.State != Leads || s.Term != term {
+			if s := l.Status(); s.State != StateLeader || s.Term != term {
 				return false
 			}
 			if err != nil || len(resp.GetResults()) != len(tc.commands) {
@@ -74,7 +74,7 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 }
 
 // Without a leader, clients keep trying. Proposals that they gave up must not stay in memory.
-func TestGivenUpProposalsLeaveTheQueue(t *testing.T) {
+func TestCanceledProposalsLeaveTheQueue(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.start("n1")
@@ -88,7 +88,7 @@ func TestGivenUpProposalsLeaveTheQueue(t *testing.T) {
 	}
 	n.queue.mu.Lock()
 	defer n.queue.mu.Unlock()
-	if len(n.queue.items) > 2*raftfsm.MaxCommands || n.queue.live != 0 || n.queue.bytes != 0 {
-		t.Errorf("%d proposals are kept; %d wait, with %d bytes", len(n.queue.items), n.queue.live, n.queue.bytes)
+	if len(n.queue.items) > 2*raftfsm.MaxCommands || n.queue.queued != 0 || n.queue.bytes != 0 {
+		t.Errorf("%d proposals are kept; %d wait, with %d bytes", len(n.queue.items), n.queue.queued, n.queue.bytes)
 	}
 }

@@ -13,26 +13,26 @@ import (
 
 // queueModel is a queue without a leader, and what it must hold.
 type queueModel struct {
-	q       *queue
-	command []byte  // all commands are parts of it
-	waiting []*item // in the order in which they must leave
-	sent    []*item // taken, with a proposer that still waits
-	givenUp []*item // taken, and the proposer has left
+	q       *proposalQueue
+	command []byte      // all commands are parts of it
+	waiting []*proposal // in the order in which they must leave
+	sent    []*proposal // taken, with a proposer that still waits
+	givenUp []*proposal // taken, and the proposer has left
 	closed  bool
 }
 
-func commandBytes(items []*item) (size int) {
+func commandBytes(items []*proposal) (size int) {
 	for _, it := range items {
 		size += len(it.command)
 	}
 	return size
 }
 
-func wantAnswer(t *rapid.T, it *item, want error) {
-	if len(it.out) == 0 {
+func wantAnswer(t *rapid.T, it *proposal, want error) {
+	if len(it.result) == 0 {
 		t.Fatalf("no answer, want %v", want)
 	}
-	if got := <-it.out; !errors.Is(got.err, want) {
+	if got := <-it.result; !errors.Is(got.err, want) {
 		t.Fatalf("the answer is %v, want %v", got.err, want)
 	}
 }
@@ -40,9 +40,9 @@ func wantAnswer(t *rapid.T, it *item, want error) {
 func (m *queueModel) Add(t *rapid.T) {
 	size := rapid.SampledFrom([]int{1, maxBatchBytes / 2, maxBatchBytes + 1, len(m.command)}).Draw(t, "size")
 	remote := rapid.Bool().Draw(t, "remote")
-	items := make([]*item, rapid.IntRange(1, 4).Draw(t, "count"))
+	items := make([]*proposal, rapid.IntRange(1, 4).Draw(t, "count"))
 	for i := range items {
-		items[i] = newItem(m.command[:size], remote)
+		items[i] = newProposal(m.command[:size], remote)
 	}
 	var want error
 	switch {
@@ -65,7 +65,7 @@ func (m *queueModel) Take(t *rapid.T) {
 	}
 	// A large withdrawn item may end the batch early.
 	exact := len(m.q.items) == len(m.waiting)
-	batch := m.q.take()
+	batch := m.q.takeBatch()
 	if len(batch) > count || len(batch) < count && (exact || len(batch) == 0) || !slices.Equal(batch, m.waiting[:len(batch)]) {
 		t.Fatalf("the batch of %d is not the first %d proposals", len(batch), count)
 	}
@@ -73,7 +73,7 @@ func (m *queueModel) Take(t *rapid.T) {
 }
 
 // giveUp lets the proposer of one of the items leave.
-func (m *queueModel) giveUp(t *rapid.T, items *[]*item, want error) *item {
+func (m *queueModel) giveUp(t *rapid.T, items *[]*proposal, want error) *proposal {
 	if len(*items) == 0 {
 		t.Skip("no such proposal")
 	}
@@ -95,10 +95,10 @@ func (m *queueModel) Abandon(t *rapid.T) {
 }
 
 func (m *queueModel) Return(t *rapid.T) {
-	m.q.again(slices.Concat(m.givenUp, m.sent), ErrNotReady)
+	m.q.requeue(slices.Concat(m.givenUp, m.sent), ErrNotReady)
 	for _, it := range slices.Backward(m.sent) {
 		switch {
-		case it.remote:
+		case it.isForwarded:
 			wantAnswer(t, it, ErrNotReady)
 		case m.closed:
 			wantAnswer(t, it, ErrStopped)
@@ -110,12 +110,12 @@ func (m *queueModel) Return(t *rapid.T) {
 }
 
 func (m *queueModel) LoseLeadership(t *rapid.T) {
-	m.q.refuseRemote()
-	m.waiting = slices.DeleteFunc(m.waiting, func(it *item) bool {
-		if it.remote {
+	m.q.rejectForwarded()
+	m.waiting = slices.DeleteFunc(m.waiting, func(it *proposal) bool {
+		if it.isForwarded {
 			wantAnswer(t, it, ErrNotReady)
 		}
-		return it.remote
+		return it.isForwarded
 	})
 }
 
@@ -128,10 +128,10 @@ func (m *queueModel) Stop(t *rapid.T) {
 }
 
 func (m *queueModel) Check(t *rapid.T) {
-	if m.q.live != len(m.waiting) || m.q.bytes != commandBytes(m.waiting) {
-		t.Fatalf("the queue counts %d proposals of %d bytes, and has %d of %d", m.q.live, m.q.bytes, len(m.waiting), commandBytes(m.waiting))
+	if m.q.queued != len(m.waiting) || m.q.bytes != commandBytes(m.waiting) {
+		t.Fatalf("the queue counts %d proposals of %d bytes, and has %d of %d", m.q.queued, m.q.bytes, len(m.waiting), commandBytes(m.waiting))
 	}
-	if slices.ContainsFunc(m.waiting, func(it *item) bool { return len(it.out) > 0 }) {
+	if slices.ContainsFunc(m.waiting, func(it *proposal) bool { return len(it.result) > 0 }) {
 		t.Fatal("a proposal was answered, and can still be sent")
 	}
 }
@@ -141,22 +141,22 @@ func TestQueueAgainstAModel(t *testing.T) {
 	t.Parallel()
 	command := make([]byte, maxQueuedBytes/4)
 	rapid.Check(t, func(t *rapid.T) {
-		t.Repeat(rapid.StateMachineActions(&queueModel{q: newQueue(&Node{}), command: command}))
+		t.Repeat(rapid.StateMachineActions(&queueModel{q: newProposalQueue(&Node{}), command: command}))
 	})
 }
 
 func TestQueueLimitsTheNumberOfProposals(t *testing.T) {
 	t.Parallel()
-	q := newQueue(&Node{})
-	for range maxQueued {
-		if err := q.add(newItem(nil, false)); err != nil {
+	q := newProposalQueue(&Node{})
+	for range maxQueuedProposals {
+		if err := q.add(newProposal(nil, false)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := q.add(newItem(nil, false)); !errors.Is(err, ErrOverloaded) {
+	if err := q.add(newProposal(nil, false)); !errors.Is(err, ErrOverloaded) {
 		t.Errorf("one too many: %v", err)
 	}
-	if got := len(q.take()); got != raftfsm.MaxCommands {
+	if got := len(q.takeBatch()); got != raftfsm.MaxCommands {
 		t.Errorf("a batch of %d", got)
 	}
 }

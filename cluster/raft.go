@@ -35,37 +35,37 @@ func (n *Node) raftConfig() *raft.Config {
 
 // startRaft starts the library on the data of this peer. The membership calls it once.
 func (n *Node) startRaft() error {
-	r, err := raft.NewRaft(n.raftConfig(), n.machine, n.guard.Log(), n.guard.Stable(), n.guard.Snapshots(), n.transport)
+	r, err := raft.NewRaft(n.raftConfig(), n.fsm, n.guard.Log(), n.guard.Stable(), n.guard.Snapshots(), n.transport)
 	if err != nil {
 		if err := n.Err(); err != nil { // an error from Restore, or from reading the snapshots
 			return err
 		}
 		return fmt.Errorf("start Raft: %w", err)
 	}
-	n.guard.Runs(r)
+	n.guard.SetRaft(r)
 	n.raft.Store(r)
-	n.hub.follow(r)
+	n.leaderNotifier.register(r)
 	id, incarnation, _ := n.Identity()
 	n.log.Info("Raft runs", "cluster", fmt.Sprintf("%x", id), "incarnation", incarnation, "term", r.CurrentTerm(), "last", r.LastIndex())
 	return nil
 }
 
-// watch follows the library's observations. It stops the node when the library has stopped by
+// runLeadershipObserver follows the library's observations. It stops the node when the library has stopped by
 // itself.
-func (n *Node) watch() {
-	defer n.hub.end()
+func (n *Node) runLeadershipObserver() {
+	defer n.leaderNotifier.closeSubscribers()
 	for {
 		select {
 		case <-n.ctx.Done():
 			return
-		case <-n.hub.events:
+		case <-n.leaderNotifier.events:
 			r := n.raft.Load()
 			if r == nil {
 				continue
 			}
 			_, leader := r.LeaderWithID()
 			state := r.State()
-			n.hub.publish(string(leader), state == raft.Leader)
+			n.leaderNotifier.publish(string(leader), state == raft.Leader)
 			if state == raft.Shutdown && n.ctx.Err() == nil {
 				n.fail(ErrRemoved)
 			}
@@ -73,13 +73,13 @@ func (n *Node) watch() {
 	}
 }
 
-// diverges is called after a snapshot was installed. It checks whether the log still has entries
+// checkLogAfterSnapshot is called after a snapshot was installed. It checks whether the log still has entries
 // that contradict the snapshot.
 //
 // The library would keep such entries, refuse all entries after the snapshot, and receive the
 // snapshot again forever (hashicorp/raft#697). A start drops them, so the peer stops. When the log
 // ended before the snapshot, diverges drops them at once: see dropDiverging.
-func (n *Node) diverges(index, term uint64) {
+func (n *Node) checkLogAfterSnapshot(index, term uint64) {
 	var l raft.Log
 	err := n.data.Log.GetLog(index, &l)
 	switch {

@@ -19,18 +19,18 @@ import (
 // that covers every proposal that any peer acknowledged before the call. This peer has applied that
 // index.
 //
-// WaitRead retries, with a new round each time, until ctx ends (Timing.Patience when ctx has no
+// WaitRead retries, with a new round each time, until ctx ends (Timing.RequestTimeout when ctx has no
 // deadline). Errors: ErrNoLeader, ErrNotReady, ErrStopped. The index is valid for this call only:
 // do not keep it for another one.
 func (n *Node) WaitRead(ctx context.Context) (uint64, error) {
-	ctx, cancel := n.patient(ctx)
+	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
 	for {
-		if n.members.Removed() {
-			return 0, n.whyNoLeader()
+		if n.members.IsRemoved() {
+			return 0, n.noLeaderError()
 		}
-		changed := n.hub.wait()
-		index, err := n.reads.ask.do(ctx)
+		changed := n.leaderNotifier.nextChange()
+		index, err := n.readIndex.leaderQueries.do(ctx)
 		if err == nil {
 			err = n.waitApplied(ctx, index)
 			if err == nil {
@@ -58,7 +58,7 @@ func (n *Node) WaitRead(ctx context.Context) (uint64, error) {
 }
 
 func (n *Node) waitApplied(ctx context.Context, index uint64) error {
-	ch, stop := n.machine.Wait(index)
+	ch, stop := n.fsm.WaitApplied(index)
 	defer stop()
 	select {
 	case <-ch:
@@ -72,77 +72,77 @@ func (n *Node) waitApplied(ctx context.Context, index uint64) error {
 
 // Applied returns the index of the last command that this peer's state machine has applied. Other
 // entries of the log do not count.
-func (n *Node) Applied() uint64 { return n.machine.Applied() }
+func (n *Node) Applied() uint64 { return n.fsm.Applied() }
 
-// reads shares read-index rounds among callers. In ask, this peer asks the leader. In round, the
+// readIndexer shares read-index rounds among callers. In ask, this peer asks the leader. In round, the
 // leader asks the voters.
-type reads struct {
-	n     *Node
-	ask   *rounds
-	round *rounds
+type readIndexer struct {
+	n             *Node
+	leaderQueries *readIndexBatcher
+	quorumChecks  *readIndexBatcher
 
-	ready   atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
-	distant atomic.Bool   // the last question was slow, although the leader was alive
+	committedTerm   atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
+	isLeaderDistant atomic.Bool   // the last question was slow, although the leader was alive
 
-	slow slow // voters
+	slowVoters slowVoterSet // voters
 
-	took     measure.Histogram // time until the leader answered
+	latency  measure.Histogram // time until the leader answered
 	failures atomic.Uint64     // questions to the leader that failed
 
-	mu        sync.Mutex // guards the rest
-	memo      struct{ commit, command uint64 }
-	isPushing bool   // a barrier is in flight
-	wanted    uint64 // greatest committed index that a follower has waited for
+	mu                sync.Mutex // guards the rest
+	lastCommandCache  struct{ commit, lastCommandIndex uint64 }
+	isBarrierInFlight bool   // a barrier is in flight
+	wantedCommitIndex uint64 // greatest committed index that a follower has waited for
 }
 
-func newReads(n *Node) *reads {
-	r := &reads{n: n}
-	r.ask = newRounds(n, r.askLeader)
-	r.round = newRounds(n, r.confirm)
+func newReadIndexer(n *Node) *readIndexer {
+	r := &readIndexer{n: n}
+	r.leaderQueries = newReadIndexBatcher(n, r.fetchReadIndex)
+	r.quorumChecks = newReadIndexBatcher(n, r.confirmLeadership)
 	return r
 }
 
-// askLeader gets a read index from the leader.
-func (r *reads) askLeader(ctx context.Context) (uint64, error) {
+// fetchReadIndex gets a read index from the leader.
+func (r *readIndexer) fetchReadIndex(ctx context.Context) (uint64, error) {
 	begun := time.Now()
-	index, err := r.askOnce(ctx)
-	r.took.Since(begun)
+	index, err := r.fetchReadIndexOnce(ctx)
+	r.latency.Since(begun)
 	if err != nil {
 		r.failures.Add(1)
 	}
 	half := begun.Add(r.n.roundTimeout() / 2)
-	r.distant.Store(time.Now().After(half) && (err == nil || r.hasHeardLeader(half)))
+	r.isLeaderDistant.Store(time.Now().After(half) && (err == nil || r.hasLeaderContactSince(half)))
 	return index, err
 }
 
-// hasHeardLeader reports whether a message of the leader has arrived since a time.
-func (r *reads) hasHeardLeader(since time.Time) bool {
+// hasLeaderContactSince reports whether a message of the leader has arrived since a time.
+func (r *readIndexer) hasLeaderContactSince(since time.Time) bool {
 	ra := r.n.raft.Load()
 	return ra != nil && ra.LastContact().After(since)
 }
 
-// patience returns the time for one question to the leader. It is short, so that a frozen leader
+// queryTimeout returns the time for one question to the leader. It is short, so that a frozen leader
 // does not hold up reads. A distant leader gets three round trips: the question's own, the round in
 // flight, and the next one.
-func (r *reads) patience() time.Duration {
-	if r.distant.Load() {
+func (r *readIndexer) queryTimeout() time.Duration {
+	if r.isLeaderDistant.Load() {
 		return 3 * r.n.roundTimeout()
 	}
 	return r.n.roundTimeout()
 }
 
-func (r *reads) askOnce(ctx context.Context) (uint64, error) {
+func (r *readIndexer) fetchReadIndexOnce(ctx context.Context) (uint64, error) {
 	n := r.n
-	ctx, cancel := context.WithTimeout(ctx, r.patience())
+	ctx, cancel := context.WithTimeout(ctx, r.queryTimeout())
 	defer cancel()
-	if n.leads() {
-		return r.round.do(ctx)
+	if n.isLeader() {
+		return r.quorumChecks.do(ctx)
 	}
-	leader := n.leader()
+	leader := n.leaderID()
 	if leader == "" || leader == n.cfg.ID {
-		return 0, n.whyNoLeader()
+		return 0, n.noLeaderError()
 	}
-	a, err := n.ask(ctx, leader, readindex.Index)
+	a, err := n.queryPeer(ctx, leader, readindex.QueryReadIndex)
 	switch {
 	case errors.Is(err, readindex.NotLeader):
 		return 0, fmt.Errorf("%w (%s leads no longer)", ErrNoLeader, leader)
@@ -156,7 +156,7 @@ func (n *Node) roundTimeout() time.Duration { return max(n.cfg.Timing.Heartbeat,
 
 var errNoMajority = fmt.Errorf("%w: no majority of the voters confirmed the leader's term", ErrNotReady)
 
-// confirm runs one read-index round on the leader. Its result covers everything that was
+// confirmLeadership runs one read-index round on the leader. Its result covers everything that was
 // acknowledged before the round began:
 //
 //  1. The leader of term T takes its commit index c. It has committed an entry of T at or below c.
@@ -167,7 +167,7 @@ var errNoMajority = fmt.Errorf("%w: no majority of the voters confirmed the lead
 //  3. Suppose that a later leader had committed something before the round began. Then a majority
 //     had voted for it by then. Any two majorities share a voter, and that voter would answer with
 //     the later term.
-func (r *reads) confirm(ctx context.Context) (uint64, error) {
+func (r *readIndexer) confirmLeadership(ctx context.Context) (uint64, error) {
 	n := r.n
 	ra := n.raft.Load()
 	if ra == nil {
@@ -177,15 +177,15 @@ func (r *reads) confirm(ctx context.Context) (uint64, error) {
 	if ra.State() != raft.Leader {
 		return 0, ErrNoLeader
 	}
-	commit, err := r.commitOfTerm(term, ra.CommitIndex)
+	commit, err := r.commitIndexInTerm(term, ra.CommitIndex)
 	if err != nil {
 		return 0, err
 	}
-	if err := r.poll(ctx, ra, term); err != nil {
+	if err := r.pollVoters(ctx, ra, term); err != nil {
 		return 0, err
 	}
 	failpoint.Hit(failpoint.ClusterReadConfirmed)
-	index, err := r.command(commit)
+	index, err := r.lastCommandIndex(commit)
 	if err != nil {
 		return 0, err
 	}
@@ -195,14 +195,14 @@ func (r *reads) confirm(ctx context.Context) (uint64, error) {
 	return index, nil
 }
 
-// commitOfTerm returns the leader's commit index, once the leader has committed an entry of term.
+// commitIndexInTerm returns the leader's commit index, once the leader has committed an entry of term.
 //
 // All entries after the leader's first entry of its term are of that term too. So the log is read
 // once in a term.
-func (r *reads) commitOfTerm(term uint64, commitIndex func() uint64) (uint64, error) {
+func (r *readIndexer) commitIndexInTerm(term uint64, commitIndex func() uint64) (uint64, error) {
 	// Load ready before the commit index, because rounds overlap. Another round's check does not
 	// cover a commit index that was taken before that check.
-	isReady := r.ready.Load() == term
+	isReady := r.committedTerm.Load() == term
 	commit := commitIndex()
 	if isReady {
 		return commit, nil
@@ -215,22 +215,22 @@ func (r *reads) commitOfTerm(term uint64, commitIndex func() uint64) (uint64, er
 	if err != nil || l.Term != term {
 		return 0, fmt.Errorf("%w: the leader has not committed in its term %d yet", ErrNotReady, term)
 	}
-	r.ready.Store(term)
+	r.committedTerm.Store(term)
 	return commit, nil
 }
 
-// spare is the time after which a round asks the voters that it has spared.
-const spare = 5 * time.Millisecond
+// hedgeDelay is the time after which a round asks the voters that it has spared.
+const hedgeDelay = 5 * time.Millisecond
 
-// poll asks the voters for their term. It returns nil once a majority is in term. This peer counts
+// pollVoters asks the voters for their term. It returns nil once a majority is in term. This peer counts
 // when it is a voter.
 //
 // It begins with as many voters as it takes, those that answered in time before. When one of them
 // does not answer in time, or is in another term, it asks the others, too.
-func (r *reads) poll(ctx context.Context, ra *raft.Raft, term uint64) error {
+func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64) error {
 	n := r.n
-	votes := newTally(ra.GetConfiguration().Configuration(), n.cfg.ID)
-	if votes.won() {
+	votes := newVoteTally(ra.GetConfiguration().Configuration(), n.cfg.ID)
+	if votes.hasQuorum() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, n.roundTimeout())
@@ -240,28 +240,28 @@ func (r *reads) poll(ctx context.Context, ra *raft.Raft, term uint64) error {
 		ok bool
 	}
 	answers := make(chan answer, len(votes.waiting))
-	voters := r.slow.last(votes.waiting)
+	voters := r.slowVoters.sortSlowLast(votes.waiting)
 	asked := 0
 	next := func(count int) {
 		for range min(count, len(voters)-asked) {
 			id := voters[asked]
 			asked++
 			go func() {
-				a, err := n.ask(ctx, id, readindex.Term)
+				a, err := n.queryPeer(ctx, id, readindex.QueryTerm)
 				answers <- answer{id, err == nil && a.Term == term}
 			}()
 		}
 	}
 	next(votes.need - votes.yes)
-	late := time.NewTimer(spare)
+	late := time.NewTimer(hedgeDelay)
 	defer late.Stop()
-	for !votes.won() {
-		if votes.lost() {
+	for !votes.hasQuorum() {
+		if votes.isQuorumImpossible() {
 			return errNoMajority
 		}
 		select {
 		case a := <-answers:
-			r.slow.set(a.id, !a.ok)
+			r.slowVoters.set(a.id, !a.ok)
 			votes.count(a.id, a.ok)
 			if !a.ok {
 				next(1)
@@ -269,7 +269,7 @@ func (r *reads) poll(ctx context.Context, ra *raft.Raft, term uint64) error {
 		case <-late.C:
 			for _, id := range voters[:asked] {
 				if votes.waiting[id] {
-					r.slow.set(id, true)
+					r.slowVoters.set(id, true)
 				}
 			}
 			next(len(voters))
@@ -280,7 +280,7 @@ func (r *reads) poll(ctx context.Context, ra *raft.Raft, term uint64) error {
 	return nil
 }
 
-// command returns an index that every state machine reaches, because elections, barriers and
+// lastCommandIndex returns an index that every state machine reaches, because elections, barriers and
 // configurations make entries that no state machine sees. It returns the greatest index of a
 // command at or below commit. It may return a later one that this peer has applied, and which is
 // therefore committed.
@@ -289,18 +289,18 @@ func (r *reads) poll(ctx context.Context, ra *raft.Raft, term uint64) error {
 // snapshot covers it, and the state machine has applied it. Then command returns the new applied
 // index. Applied counts only commands on every peer, even after a restore (see machine). So the
 // asking peer reaches the index from any snapshot.
-func (r *reads) command(commit uint64) (uint64, error) {
-	applied := r.n.machine.Applied()
+func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
+	applied := r.n.fsm.Applied()
 	if applied >= commit {
 		return applied, nil
 	}
 	r.mu.Lock()
-	memo := r.memo
+	memo := r.lastCommandCache
 	r.mu.Unlock()
 	found := uint64(0)
 	for i := commit; ; i-- {
-		if i == memo.commit && memo.command >= applied {
-			found = memo.command
+		if i == memo.commit && memo.lastCommandIndex >= applied {
+			found = memo.lastCommandIndex
 			break
 		}
 		if i <= applied {
@@ -310,7 +310,7 @@ func (r *reads) command(commit uint64) (uint64, error) {
 		var l raft.Log
 		err := r.n.data.Cache.GetLog(i, &l)
 		if errors.Is(err, raft.ErrLogNotFound) {
-			return r.n.machine.Applied(), nil
+			return r.n.fsm.Applied(), nil
 		}
 		if err != nil {
 			r.n.fail(err)
@@ -322,36 +322,36 @@ func (r *reads) command(commit uint64) (uint64, error) {
 		}
 	}
 	r.mu.Lock()
-	if commit > r.memo.commit {
-		r.memo.commit, r.memo.command = commit, found
+	if commit > r.lastCommandCache.commit {
+		r.lastCommandCache.commit, r.lastCommandCache.lastCommandIndex = commit, found
 	}
 	r.mu.Unlock()
 	return found, nil
 }
 
-// push tells the followers that index is committed. The library sends the commit index only with
+// broadcastCommitIndex tells the followers that index is committed. The library sends the commit index only with
 // the next entries, or after the commit timeout. So push adds a barrier when no entry is in flight.
 //
 // Only one barrier is in flight at a time. If it left before index was committed, another follows.
-func (r *reads) push(index uint64) {
+func (r *readIndexer) broadcastCommitIndex(index uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.wanted = max(r.wanted, index)
+	r.wantedCommitIndex = max(r.wantedCommitIndex, index)
 	ra := r.n.raft.Load()
-	if ra == nil || r.isPushing || ra.LastIndex() > ra.CommitIndex() || !r.n.futures.begin() {
+	if ra == nil || r.isBarrierInFlight || ra.LastIndex() > ra.CommitIndex() || !r.n.futures.tryAdd() {
 		return
 	}
-	r.isPushing = true
+	r.isBarrierInFlight = true
 	told := ra.CommitIndex()
 	go func() {
 		defer r.n.futures.wg.Done()
 		_ = r.n.futures.await(ra.Barrier(time.Second))
 		r.mu.Lock()
-		r.isPushing = false
-		wanted := r.wanted
+		r.isBarrierInFlight = false
+		wanted := r.wantedCommitIndex
 		r.mu.Unlock()
 		if wanted > told {
-			r.push(wanted)
+			r.broadcastCommitIndex(wanted)
 		}
 	}()
 }

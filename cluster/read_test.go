@@ -15,16 +15,16 @@ import (
 
 // peerWithLog returns a peer that does not run Raft. The test writes and applies its entries.
 func peerWithLog(t *testing.T, log raft.LogStore) *Node {
-	n := &Node{life: newLife(testLogger(""))}
+	n := &Node{lifecycle: newLifecycle(testLogger(""))}
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.data, n.machine, n.reads = &storage.Data{Cache: cache}, raftfsm.New(&journal{}, n.fail, nil), newReads(n)
+	n.data, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal{}, n.fail, nil), newReadIndexer(n)
 	return n
 }
 
 func commandAt(index uint64) *raft.Log {
-	return &raft.Log{Index: index, Type: raft.LogCommand, Data: raftfsm.Envelope([][]byte{{1}})}
+	return &raft.Log{Index: index, Type: raft.LogCommand, Data: raftfsm.EncodeCommands([][]byte{{1}})}
 }
 
 // A lower index would allow a stale read. No state machine ever reaches the index of a barrier.
@@ -48,14 +48,14 @@ func TestReadIndexIsTheLastCommand(t *testing.T) {
 		r.Repeat(map[string]func(*rapid.T){
 			"apply": func(*rapid.T) {
 				if passed = min(passed+1, uint64(len(last)-1)); last[passed] > n.Applied() {
-					n.machine.Apply(commandAt(passed))
+					n.fsm.Apply(commandAt(passed))
 				}
 			},
 			"compact": func(*rapid.T) { must(t, log.DeleteRange(0, passed)) },
 			"read": func(r *rapid.T) {
 				commit := rapid.Uint64Max(uint64(len(last)-1)).Draw(r, "commit")
 				want := max(last[commit], n.Applied())
-				if got, err := n.reads.command(commit); got != want || err != nil {
+				if got, err := n.readIndex.lastCommandIndex(commit); got != want || err != nil {
 					r.Fatalf("the read index is %d (%v), want %d", got, err, want)
 				}
 			},
@@ -69,9 +69,9 @@ func TestReadIndexIsNotOfAPreviousTerm(t *testing.T) {
 	t.Parallel()
 	log := raft.NewInmemStore()
 	must(t, log.StoreLogs([]*raft.Log{{Index: 1, Term: 1}, {Index: 2, Term: 1}, {Index: 3, Term: 2}}))
-	r := peerWithLog(t, log).reads
-	got, err := r.commitOfTerm(2, func() uint64 {
-		_, err := r.commitOfTerm(2, func() uint64 { return 3 })
+	r := peerWithLog(t, log).readIndex
+	got, err := r.commitIndexInTerm(2, func() uint64 {
+		_, err := r.commitIndexInTerm(2, func() uint64 { return 3 })
 		must(t, err)
 		return 1
 	})
@@ -92,10 +92,10 @@ func TestReadIndexCoversASnapshotTakenMeanwhile(t *testing.T) {
 	t.Parallel()
 	var n *Node
 	n = peerWithLog(t, unreadableLog{get: func() error {
-		n.machine.Apply(commandAt(4))
+		n.fsm.Apply(commandAt(4))
 		return raft.ErrLogNotFound
 	}})
-	if got, err := n.reads.command(5); got != 4 || err != nil || n.Err() != nil {
+	if got, err := n.readIndex.lastCommandIndex(5); got != 4 || err != nil || n.Err() != nil {
 		t.Errorf("the read index is %d (%v, %v), want 4", got, err, n.Err())
 	}
 }
@@ -104,14 +104,14 @@ func TestReadIndexOfADamagedLogStopsThePeer(t *testing.T) {
 	t.Parallel()
 	damage := errors.New("damaged")
 	n := peerWithLog(t, unreadableLog{get: func() error { return damage }})
-	if _, err := n.reads.command(5); !errors.Is(err, damage) || !errors.Is(n.Err(), damage) {
+	if _, err := n.readIndex.lastCommandIndex(5); !errors.Is(err, damage) || !errors.Is(n.Err(), damage) {
 		t.Errorf("the read ends with %v, and the peer with %v", err, n.Err())
 	}
 }
 
 func TestReadIndexNeedsRaft(t *testing.T) {
 	t.Parallel()
-	if _, err := peerWithLog(t, nil).reads.round.do(t.Context()); !errors.Is(err, ErrNotReady) {
+	if _, err := peerWithLog(t, nil).readIndex.quorumChecks.do(t.Context()); !errors.Is(err, ErrNotReady) {
 		t.Errorf("a round before the cluster has formed: %v", err)
 	}
 }
@@ -119,7 +119,7 @@ func TestReadIndexNeedsRaft(t *testing.T) {
 func TestReadIndexMustBeApplied(t *testing.T) {
 	t.Parallel()
 	n := peerWithLog(t, nil)
-	n.machine.Apply(commandAt(4))
+	n.fsm.Apply(commandAt(4))
 	must(t, n.waitApplied(t.Context(), 4))
 	gone, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -137,7 +137,7 @@ func TestReadIndexIsOfALaterRound(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		begun, release := make(chan struct{}, 4), make(chan struct{})
-		g := newRounds(peerWithLog(t, nil), func(context.Context) (uint64, error) {
+		g := newReadIndexBatcher(peerWithLog(t, nil), func(context.Context) (uint64, error) {
 			begun <- struct{}{}
 			number := uint64(len(begun))
 			<-release

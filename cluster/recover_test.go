@@ -18,8 +18,8 @@ import (
 const recoveryGap = 1 << 32
 
 // recovery returns the parameters for recovering the stopped peer id.
-func (c *testCluster) recovery(id string) Recovery {
-	return Recovery{Dir: filepath.Join(c.dir, id), Address: c.address(id), StateMachine: &journal{}, Logger: testLogger(id)}
+func (c *testCluster) recovery(id string) RecoverOptions {
+	return RecoverOptions{Dir: filepath.Join(c.dir, id), Address: c.address(id), StateMachine: &journal{}, Logger: testLogger(id)}
 }
 
 // Two of three peers are permanently lost. The third one is recovered, has all its data, and takes
@@ -160,7 +160,7 @@ func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 				t.Fatal(err)
 			}
 			if at != steps[3] {
-				if err := c.tryStart("n1"); !errors.Is(err, ErrRecovering) {
+				if err := c.tryStart("n1"); !errors.Is(err, ErrRecoveryInterrupted) {
 					t.Fatalf("started: %v", err)
 				}
 				if s, err := InspectData(context.Background(), r.Dir); err != nil || !s.Recovering || s.LastIndex > recoveryGap {
@@ -185,7 +185,7 @@ func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 }
 
 // As in an election, the recovery is refused when another survivor has newer entries.
-func TestRecoveryAsksWhoIsNewest(t *testing.T) {
+func TestRecoveryRejectsPeerWithOlderData(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -204,10 +204,10 @@ func TestRecoveryAsksWhoIsNewest(t *testing.T) {
 	superseded.Incarnation++
 	r := c.recovery("n3")
 	for _, refused := range []struct {
-		report Report
+		report DataDirReport
 		want   error
-	}{{newest, ErrNewerPeer}, {foreign, ErrForeignData}, {superseded, ErrSuperseded}, {Report{ID: "n3"}, ErrInvalidChange}} {
-		r.Others = []Report{refused.report}
+	}{{newest, ErrOtherPeerHasNewerData}, {foreign, ErrForeignData}, {superseded, ErrSuperseded}, {DataDirReport{ID: "n3"}, ErrInvalidChange}} {
+		r.OtherSurvivors = []DataDirReport{refused.report}
 		if _, _, err := Recover(context.Background(), r); !errors.Is(err, refused.want) {
 			t.Errorf("%+v: %v, want %v", refused.report, err, refused.want)
 		}
@@ -220,16 +220,16 @@ func TestRecoveryAsksWhoIsNewest(t *testing.T) {
 	if s, err := InspectData(context.Background(), r.Dir); err != nil || s.Recovering || s.Incarnation != 1 {
 		t.Errorf("refused, and changed: %+v, %v", s, err)
 	}
-	r.Others, r.Force = []Report{newest}, true
+	r.OtherSurvivors, r.Force = []DataDirReport{newest}, true
 	if _, _, err := Recover(context.Background(), r); err != nil {
 		t.Error(err)
 	}
 	for _, x := range []struct {
-		a, b Report
+		a, b DataDirReport
 		want bool
-	}{{Report{LastTerm: 2, LastIndex: 1}, Report{LastTerm: 1, LastIndex: 9}, true}, {Report{LastTerm: 1, LastIndex: 9}, Report{LastTerm: 2, LastIndex: 1}, false},
-		{Report{LastTerm: 1, LastIndex: 2}, Report{LastTerm: 1, LastIndex: 1}, true}, {Report{LastTerm: 1, LastIndex: 1}, Report{LastTerm: 1, LastIndex: 1}, false}} {
-		if x.a.Newer(x.b) != x.want {
+	}{{DataDirReport{LastTerm: 2, LastIndex: 1}, DataDirReport{LastTerm: 1, LastIndex: 9}, true}, {DataDirReport{LastTerm: 1, LastIndex: 9}, DataDirReport{LastTerm: 2, LastIndex: 1}, false},
+		{DataDirReport{LastTerm: 1, LastIndex: 2}, DataDirReport{LastTerm: 1, LastIndex: 1}, true}, {DataDirReport{LastTerm: 1, LastIndex: 1}, DataDirReport{LastTerm: 1, LastIndex: 1}, false}} {
+		if x.a.IsNewerThan(x.b) != x.want {
 			t.Errorf("%+v newer than %+v: %v", x.a, x.b, !x.want)
 		}
 	}
@@ -237,7 +237,7 @@ func TestRecoveryAsksWhoIsNewest(t *testing.T) {
 
 // A removed peer is recovered by mistake. The other peers continue without it. Their incarnation is
 // lower now, and the recovered peer tells them so.
-func TestSlowRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
+func TestSlowRecoveryOfRemovedPeerFencesNoMember(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -254,7 +254,7 @@ func TestSlowRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
 	n1 := c.nodes["n1"]
 	n3 := c.nodes["n3"]
 	eventually(t, "n3 has told n1", func() bool {
-		conn, err := n3.port.Ready(short(t), "n1")
+		conn, err := n3.mux.BulkConn(short(t), "n1")
 		if err == nil {
 			_, err = peerpb.NewPeerClient(conn).Admit(short(t), &peerpb.AdmitRequest{Id: "n3", Scope: n3.members.Scope()})
 		}
@@ -270,7 +270,7 @@ func TestSlowRecoveryOfARemovedPeerEndsNobody(t *testing.T) {
 
 // A second recovery, for example after a wrong address, still finds the peers that the first one
 // left behind.
-func TestRecoveriesAddUp(t *testing.T) {
+func TestRepeatedRecoveriesFenceAllOldMembers(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -318,7 +318,7 @@ func TestRecoveryInsteadOfAMistakenOne(t *testing.T) {
 		t.Errorf("%+v, %v", report, err)
 	}
 	r := c.recovery("n2")
-	r.Mistaken = true
+	r.AllowSuperseded = true
 	if _, incarnation, err := Recover(context.Background(), r); err != nil || incarnation <= mistake {
 		t.Fatalf("incarnation %d after %d, %v", incarnation, mistake, err)
 	}
@@ -406,7 +406,7 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 	}
 	c.start(good, other)
 	l, o := c.nodes[good], c.nodes[other]
-	eventually(t, "both to lead", func() bool { return l.leads() && o.leads() })
+	eventually(t, "both to lead", func() bool { return l.isLeader() && o.isLeader() })
 	c.propose(l, "acknowledged")
 	for _, pair := range [][2]*Node{{l, o}, {o, l}} {
 		if err := pair[0].AddLearner(short(t), pair[1].cfg.ID, c.address(pair[1].cfg.ID)); !errors.Is(err, ErrForeignData) {
@@ -417,9 +417,9 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 	must(t, l.AddLearner(short(t), other, c.address(other)))
 	c.start(other)
 	o = c.nodes[other]
-	eventually(t, "the other one to lead itself", o.leads)
+	eventually(t, "the other one to lead itself", o.isLeader)
 	for range 3 { // the message that the other peer sends at each look
-		conn, err := o.port.Ready(short(t), good)
+		conn, err := o.mux.BulkConn(short(t), good)
 		must(t, err)
 		resp, err := peerpb.NewPeerClient(conn).Admit(short(t), &peerpb.AdmitRequest{Id: other, Scope: o.members.Scope()})
 		if err != nil || resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_FOREIGN {
@@ -434,18 +434,18 @@ func TestTwoRecoveredSurvivors(t *testing.T) {
 
 // A majority is lost. One survivor still runs without a leader while another one is recovered. The
 // first one stops when it learns of the recovery, however long it had a leader before.
-func TestRecoveryEndsAPeerThatRanOn(t *testing.T) {
+func TestRecoveryFencesRunningOldPeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Settled = time.Millisecond }
+	c.tune = func(_ string, cfg *Config) { cfg.Timing.StableAfter = time.Millisecond }
 	c.startAll()
 	c.propose(c.leader(), "a")
 	c.same()
 	n := c.nodes["n3"]
-	eventually(t, "a settled cluster", func() bool { return n.members.Settled() })
+	eventually(t, "a settled cluster", func() bool { return n.members.IsStable() })
 	c.stop("n1")
 	c.stop("n2")
-	eventually(t, "a peer that has long had no leader", func() bool { return !n.members.Settled() })
+	eventually(t, "a peer that has long had no leader", func() bool { return !n.members.IsStable() })
 	_, _, err := Recover(context.Background(), c.recovery("n1"))
 	must(t, err)
 	c.start("n1")
@@ -454,22 +454,22 @@ func TestRecoveryEndsAPeerThatRanOn(t *testing.T) {
 
 // A voter that was down is recovered by mistake, while the other two serve. They continue, even
 // after a restart, and raise an alarm.
-func TestSlowMistakenRecoveryEndsNoMajority(t *testing.T) {
+func TestSlowMistakenRecoveryDoesNotFenceMajority(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Settled = time.Millisecond }
+	c.tune = func(_ string, cfg *Config) { cfg.Timing.StableAfter = time.Millisecond }
 	c.startAll()
 	c.propose(c.leader(), "a")
 	c.same()
 	c.stop("n3")
 	c.propose(c.leader(), "b")
-	eventually(t, "a settled cluster", func() bool { return c.nodes["n1"].members.Settled() && c.nodes["n2"].members.Settled() })
+	eventually(t, "a settled cluster", func() bool { return c.nodes["n1"].members.IsStable() && c.nodes["n2"].members.IsStable() })
 	_, _, err := Recover(context.Background(), c.recovery("n3"))
 	must(t, err)
 	c.start("n3")
 	apart := func(id string) func() bool {
 		return func() bool {
-			return slices.ContainsFunc(c.nodes[id].Status().Alarms, func(a Alarm) bool { return a.Kind == alarm.PeerApart && strings.Contains(a.Detail, "n3") })
+			return slices.ContainsFunc(c.nodes[id].Status().Alarms, func(a Alarm) bool { return a.Kind == alarm.PeerSplitBrain && strings.Contains(a.Detail, "n3") })
 		}
 	}
 	eventually(t, "the alarm of n1", apart("n1"))

@@ -19,10 +19,10 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/membership"
 )
 
-// scripted is the real peer n1 among peers that the test plays. It runs on the clock of package
+// scriptedNode is the real peer n1 among peers that the test plays. It runs on the clock of package
 // synctest, and its log and connections are in memory. Raft's timeouts never expire, so only the
 // test changes the leader.
-type scripted struct {
+type scriptedNode struct {
 	*Node
 	t       *testing.T
 	journal *journal
@@ -30,7 +30,7 @@ type scripted struct {
 	inbox   chan raft.RPC // Raft's messages to n1
 
 	// Behaviour of the other peers.
-	onQuestion  shared[func(id string, q readindex.Question) readindex.Answer]
+	onQuestion  shared[func(id string, q readindex.Query) readindex.Response]
 	onProposals shared[func(ctx context.Context, id string, commands [][]byte) ([]*peerpb.Proposed, error)]
 	unreachable shared[string]        // id of a peer that accepts no connections
 	held        shared[chan struct{}] // if set, the followers accept entries only after it is closed
@@ -57,11 +57,11 @@ func (s *shared[T]) update(f func(T) T) {
 }
 
 // script runs f with a cluster of n1 and the other voters. At first, n1 knows no leader.
-func script(t *testing.T, others []string, f func(*testing.T, *scripted)) {
+func script(t *testing.T, others []string, f func(*testing.T, *scriptedNode)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := &scripted{t: t, journal: &journal{}, entries: raft.NewInmemStore(), inbox: make(chan raft.RPC)}
-		s.onQuestion.set(func(string, readindex.Question) readindex.Answer { return readindex.Answer{Term: s.term()} })
+		s := &scriptedNode{t: t, journal: &journal{}, entries: raft.NewInmemStore(), inbox: make(chan raft.RPC)}
+		s.onQuestion.set(func(string, readindex.Query) readindex.Response { return readindex.Response{Term: s.term()} })
 		s.start(append([]string{"n1"}, others...))
 		f(t, s)
 	})
@@ -69,7 +69,7 @@ func script(t *testing.T, others []string, f func(*testing.T, *scripted)) {
 
 var twoOthers = []string{"n2", "n3"}
 
-func (s *scripted) start(ids []string) {
+func (s *scriptedNode) start(ids []string) {
 	t, ca := s.t, testkit.NewAuthority(s.t)
 	var voters raft.Configuration
 	listeners := map[string]*pipes{}
@@ -80,11 +80,11 @@ func (s *scripted) start(ids []string) {
 	self := Peer{ID: "n1", Address: "n1"}
 	c := Config{ID: self.ID, Dir: t.TempDir(), Peers: []Peer{self}, StateMachine: s.journal, Logger: testLogger(self.ID),
 		Listener: listeners[self.ID], Security: ca.Identity(t, self.ID)}
-	must(t, c.complete())
+	must(t, c.applyDefaultsAndValidate())
 	must(t, membership.WriteMarker(c.Dir, &peerpb.Marker{Phase: peerpb.Phase_PHASE_READY, ClusterId: make([]byte, 16),
 		Incarnation: 1, Self: self.ID, Peers: []*peerpb.Member{{Id: self.ID, Address: self.Address}}}))
 	s.Node = newNode(c)
-	must(t, s.open(t.Context()))
+	must(t, s.openStorage(t.Context()))
 	s.readLogFrom(s.entries)
 
 	dial := func(ctx context.Context, _, id string) (net.Conn, error) {
@@ -95,50 +95,50 @@ func (s *scripted) start(ids []string) {
 	}
 	for _, id := range ids {
 		p := mux.New(s.ctx, mux.Config{ID: id, Listener: listeners[id], Security: cheapKeys{ca.Identity(t, id)}, Logger: s.log,
-			DialTCP: dial, DialTimeout: s.dialTimeout(), ConnAge: 24 * time.Hour}, directory{s.members, s.Node})
+			DialTCP: dial, DialTimeout: s.dialTimeout(), MaxConnAge: 24 * time.Hour}, peerDirectory{s.members, s.Node})
 		t.Cleanup(p.Close)
 		if id == self.ID {
-			s.port = p
+			s.mux = p
 			continue
 		}
-		p.Serve(playedPeer{s: s, id: id}, nil, func(_ string, q readindex.Question) readindex.Answer { return s.onQuestion.get()(id, q) })
+		p.Serve(fakePeer{s: s, id: id}, nil, func(_ string, q readindex.Query) readindex.Response { return s.onQuestion.get()(id, q) })
 	}
 
 	rc := s.raftConfig()
 	rc.HeartbeatTimeout, rc.ElectionTimeout, rc.LeaderLeaseTimeout, rc.CommitTimeout = time.Hour, time.Hour, time.Hour, time.Hour
 	_, inner := raft.NewInmemTransport("n1")
-	followers, snapshots := playedFollowers{inner, s}, raft.NewInmemSnapshotStore()
+	followers, snapshots := fakeFollowers{inner, s}, raft.NewInmemSnapshotStore()
 	must(t, raft.BootstrapCluster(rc, s.entries, s.entries, snapshots, followers, voters))
-	r, err := raft.NewRaft(rc, s.machine, s.entries, s.entries, snapshots, followers)
+	r, err := raft.NewRaft(rc, s.fsm, s.entries, s.entries, snapshots, followers)
 	must(t, err)
 	s.raft.Store(r)
-	s.hub.follow(r)
-	s.goDo(s.watch)
-	s.goDo(s.queue.run)
+	s.leaderNotifier.register(r)
+	s.spawn(s.runLeadershipObserver)
+	s.spawn(s.queue.run)
 	s.stop = sync.OnceFunc(func() {
 		s.cancel()
 		s.queue.close()
 		s.futures.drain(time.Second) // the library may forget requests when it shuts down
 		_ = r.Shutdown().Error()
-		close(s.raftGone)
+		close(s.raftStopped)
 		s.wg.Wait()
 		s.futures.wg.Wait() // the test hangs when a request was not counted out
-		s.release()
+		s.closeResources()
 	})
 	t.Cleanup(s.stop)
 }
 
-func (s *scripted) term() uint64 { return s.raft.Load().CurrentTerm() }
+func (s *scriptedNode) term() uint64 { return s.raft.Load().CurrentTerm() }
 
 // readLogFrom replaces the log for the read index. Raft keeps its own.
-func (s *scripted) readLogFrom(log raft.LogStore) {
+func (s *scriptedNode) readLogFrom(log raft.LogStore) {
 	cache, err := raft.NewLogCache(1, log)
 	must(s.t, err)
 	s.data.Cache = cache
 }
 
 // receive gives n1 a message of Raft, and waits until n1 has done all that follows from it.
-func (s *scripted) receive(message any) {
+func (s *scriptedNode) receive(message any) {
 	s.inbox <- raft.RPC{Command: message, RespChan: make(chan raft.RPCResponse, 1)}
 	synctest.Wait()
 }
@@ -148,38 +148,38 @@ func sentBy(id string) raft.RPCHeader {
 }
 
 // lead makes n1 the leader of the next term.
-func (s *scripted) lead() { s.receive(&raft.TimeoutNowRequest{RPCHeader: sentBy("n2")}) }
+func (s *scriptedNode) lead() { s.receive(&raft.TimeoutNowRequest{RPCHeader: sentBy("n2")}) }
 
 // follow makes the peer id the leader of the next term.
-func (s *scripted) follow(id string) {
+func (s *scriptedNode) follow(id string) {
 	s.receive(&raft.AppendEntriesRequest{RPCHeader: sentBy(id), Term: s.term() + 1})
 }
 
 // loseLeader begins an election that does not end.
-func (s *scripted) loseLeader() {
+func (s *scriptedNode) loseLeader() {
 	s.receive(&raft.RequestVoteRequest{RPCHeader: sentBy("n3"), Term: s.term() + 1, LeadershipTransfer: true})
 }
 
 // replicate sends n1 a message of its leader, with entries after its last one.
-func (s *scripted) replicate(commit uint64, entries ...*raft.Log) {
+func (s *scriptedNode) replicate(commit uint64, entries ...*raft.Log) {
 	var last raft.Log
 	must(s.t, s.entries.GetLog(s.lastIndex(), &last))
-	s.receive(&raft.AppendEntriesRequest{RPCHeader: sentBy(s.leader()), Term: s.term(),
+	s.receive(&raft.AppendEntriesRequest{RPCHeader: sentBy(s.leaderID()), Term: s.term(),
 		PrevLogEntry: last.Index, PrevLogTerm: last.Term, Entries: entries, LeaderCommitIndex: commit})
 }
 
 // store gives the follower n1 a command, but does not tell it that the command is committed.
-func (s *scripted) store() (index uint64) {
+func (s *scriptedNode) store() (index uint64) {
 	entry := commandAt(s.lastIndex() + 1)
 	entry.Term = s.term()
 	s.replicate(0, entry)
 	return entry.Index
 }
 
-func (s *scripted) lastIndex() uint64 { return s.raft.Load().LastIndex() }
+func (s *scriptedNode) lastIndex() uint64 { return s.raft.Load().LastIndex() }
 
 // holdFollowers keeps the leader n1 from committing until the test calls release.
-func (s *scripted) holdFollowers() (release func()) {
+func (s *scriptedNode) holdFollowers() (release func()) {
 	held := make(chan struct{})
 	s.held.set(held)
 	return func() {
@@ -195,34 +195,34 @@ func pass(d time.Duration) {
 }
 
 // started calls f in the background, and returns when f has ended or waits.
-func started(f func() (Result, error)) <-chan itemOutcome {
-	out := make(chan itemOutcome, 1)
+func started(f func() (Result, error)) <-chan proposalResult {
+	out := make(chan proposalResult, 1)
 	go func() {
 		result, err := f()
-		out <- itemOutcome{result, err}
+		out <- proposalResult{result, err}
 	}()
 	synctest.Wait()
 	return out
 }
 
-// playedFollowers is Raft's transport to peers that grant every vote and accept every entry.
-type playedFollowers struct {
+// fakeFollowers is Raft's transport to peers that grant every vote and accept every entry.
+type fakeFollowers struct {
 	raft.Transport
-	s *scripted
+	s *scriptedNode
 }
 
-func (f playedFollowers) Consumer() <-chan raft.RPC { return f.s.inbox }
+func (f fakeFollowers) Consumer() <-chan raft.RPC { return f.s.inbox }
 
-func (playedFollowers) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
+func (fakeFollowers) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (playedFollowers) RequestVote(_ raft.ServerID, _ raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+func (fakeFollowers) RequestVote(_ raft.ServerID, _ raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
 	resp.Term, resp.Granted = req.Term, true
 	return nil
 }
 
-func (f playedFollowers) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (f fakeFollowers) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	if held := f.s.held.get(); held != nil {
 		select {
 		case <-held:
@@ -235,20 +235,20 @@ func (f playedFollowers) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, re
 }
 
 // TimeoutNow leaves the transfer of leadership in flight.
-func (playedFollowers) TimeoutNow(raft.ServerID, raft.ServerAddress, *raft.TimeoutNowRequest, *raft.TimeoutNowResponse) error {
+func (fakeFollowers) TimeoutNow(raft.ServerID, raft.ServerAddress, *raft.TimeoutNowRequest, *raft.TimeoutNowResponse) error {
 	return nil
 }
 
-// playedPeer answers the proposals that n1 forwards to the peer id.
-type playedPeer struct {
+// fakePeer answers the proposals that n1 forwards to the peer id.
+type fakePeer struct {
 	peerpb.UnimplementedPeerServer
-	s  *scripted
+	s  *scriptedNode
 	id string
 }
 
-func (p playedPeer) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peerpb.ProposeResponse, error) {
+func (p fakePeer) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peerpb.ProposeResponse, error) {
 	answer := p.s.onProposals.get()
-	if answer == nil || !p.s.members.Ours(req.GetScope()) {
+	if answer == nil || !p.s.members.IsOwnCluster(req.GetScope()) {
 		p.s.t.Errorf("%s got unexpected proposals: %v", p.id, req)
 		return nil, errors.New("unexpected")
 	}
@@ -259,8 +259,8 @@ func (p playedPeer) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*p
 // cheapKeys omits the post-quantum key exchange, which is slow with the race detector.
 type cheapKeys struct{ Security }
 
-func (k cheapKeys) Client(id string) *tls.Config {
-	c := k.Security.Client(id)
+func (k cheapKeys) ClientTLS(id string) *tls.Config {
+	c := k.Security.ClientTLS(id)
 	c.CurvePreferences = []tls.CurveID{tls.CurveP256}
 	return c
 }

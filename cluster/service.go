@@ -9,32 +9,32 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
 
-// service answers the calls of other peers. The caller's id comes from the connection. A request
+// peerService answers the calls of other peers. The caller's id comes from the connection. A request
 // must name this cluster in its scope.
-type service struct {
+type peerService struct {
 	peerpb.UnimplementedPeerServer
 	n *Node
 }
 
 // Package membership answers the next four calls.
 
-func (s service) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
+func (s peerService) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
 	return s.n.members.Form(ctx, req)
 }
 
-func (s service) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
+func (s peerService) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
 	return s.n.members.Admit(ctx, req)
 }
 
-func (s service) Members(ctx context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
+func (s peerService) Members(ctx context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
 	return s.n.members.Members(ctx, req)
 }
 
-func (s service) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {
+func (s peerService) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peerpb.ChangeResponse, error) {
 	return s.n.members.Change(ctx, req)
 }
 
-func (s service) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peerpb.ProposeResponse, error) {
+func (s peerService) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peerpb.ProposeResponse, error) {
 	resp := &peerpb.ProposeResponse{Results: make([]*peerpb.Proposed, len(req.GetCommands()))}
 	all := func(o peerpb.Outcome) (*peerpb.ProposeResponse, error) {
 		for i := range resp.Results {
@@ -42,18 +42,18 @@ func (s service) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peer
 		}
 		return resp, nil
 	}
-	if !s.n.members.Ours(req.GetScope()) || !s.n.leads() {
+	if !s.n.members.IsOwnCluster(req.GetScope()) || !s.n.isLeader() {
 		return all(peerpb.Outcome_OUTCOME_NOT_PROPOSED)
 	}
 	if len(req.GetCommands()) > raftfsm.MaxCommands {
 		return all(peerpb.Outcome_OUTCOME_TOO_LARGE)
 	}
-	items := make([]*item, len(req.GetCommands()))
+	items := make([]*proposal, len(req.GetCommands()))
 	for i, c := range req.GetCommands() {
 		if len(c) > s.n.cfg.MaxCommandBytes {
 			return all(peerpb.Outcome_OUTCOME_TOO_LARGE)
 		}
-		items[i] = newItem(c, true)
+		items[i] = newProposal(c, true)
 	}
 	if err := s.n.queue.add(items...); err != nil {
 		if errors.Is(err, ErrOverloaded) {
@@ -74,7 +74,7 @@ func (s service) Propose(ctx context.Context, req *peerpb.ProposeRequest) (*peer
 		}
 		resp.Results[i] = a
 	}
-	if size > mux.MaxMessage-(64<<10) {
+	if size > mux.MaxMessageBytes-(64<<10) {
 		return all(peerpb.Outcome_OUTCOME_UNKNOWN)
 	}
 	return resp, nil

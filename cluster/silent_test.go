@@ -10,12 +10,12 @@ import (
 // A leader falls silent, and another one takes over. A follower stops waiting for the previous
 // leader's answers. The outcome of the forwarded proposals is then unknown, and later proposals are
 // not delayed.
-func TestSilentLeaderHoldsNobodyUp(t *testing.T) {
+func TestUnresponsiveLeaderDoesNotBlockProposals(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
 		steady(id, cfg)
-		cfg.Timing.Patience = time.Hour
+		cfg.Timing.RequestTimeout = time.Hour
 	}
 	c.startAll()
 	old := c.leader()
@@ -27,7 +27,7 @@ func TestSilentLeaderHoldsNobodyUp(t *testing.T) {
 	defer close(hold)
 
 	follower := c.follower()
-	answers := make(chan error, 2*inFlight)
+	answers := make(chan error, 2*maxBatchesInFlight)
 	for range cap(answers) {
 		go func() {
 			_, err := follower.Propose(context.Background(), []byte("forwarded"))

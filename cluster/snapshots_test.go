@@ -19,7 +19,7 @@ func TestDamagedSnapshotDescription(t *testing.T) {
 	c.startAll()
 	l := c.leader()
 	c.propose(l, "only")
-	must(t, l.snapshot(l.raft.Load()))
+	must(t, l.takeSnapshot(l.raft.Load()))
 	id := l.cfg.ID
 	c.stop(id)
 	list, err := filepath.Glob(filepath.Join(c.dir, id, "snapshots", "*", "meta.json"))
@@ -38,10 +38,12 @@ func TestDamagedSnapshotDescription(t *testing.T) {
 	}
 }
 
-// refusing is a state machine that cannot read any snapshot.
-type refusing struct{ StateMachine }
+// unrestorableStateMachine is a state machine that cannot read any snapshot.
+type unrestorableStateMachine struct{ StateMachine }
 
-func (refusing) Restore(io.Reader) error { return errors.New("it has too many of something") }
+func (unrestorableStateMachine) Restore(io.Reader) error {
+	return errors.New("it has too many of something")
+}
 
 // A snapshot can be intact although the state machine refuses it. The operator is then not told to
 // remove the data, because all peers may have the same snapshot.
@@ -51,11 +53,11 @@ func TestRefusedSnapshotIsNotDamaged(t *testing.T) {
 	c.start("n1")
 	l := c.leader()
 	c.propose(l, "only")
-	must(t, l.snapshot(l.raft.Load()))
+	must(t, l.takeSnapshot(l.raft.Load()))
 	c.stop("n1")
-	c.tune = func(_ string, cfg *Config) { cfg.StateMachine = refusing{cfg.StateMachine} }
+	c.tune = func(_ string, cfg *Config) { cfg.StateMachine = unrestorableStateMachine{cfg.StateMachine} }
 	err := c.tryStart("n1")
-	if !errors.Is(err, ErrRefusedSnapshot) || errors.Is(err, ErrCorruptSnapshot) || strings.Contains(err.Error(), "remove") {
+	if !errors.Is(err, ErrUnreadableSnapshot) || errors.Is(err, ErrCorruptSnapshot) || strings.Contains(err.Error(), "remove") {
 		t.Errorf("the state machine refused its snapshot: %v", err)
 	}
 	c.tune = nil

@@ -30,7 +30,7 @@ func TestDamagedVote(t *testing.T) {
 	voted[7] ^= 1
 	must(t, bolt.Set([]byte("Vote"), voted))
 	must(t, bolt.Close())
-	var corrupt *ErrCorruptLog
+	var corrupt *CorruptLogError
 	if err := c.tryStart(id); !errors.As(err, &corrupt) {
 		t.Errorf("started: %v", err)
 	}
@@ -44,10 +44,10 @@ func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 	c.startAll()
 	f := c.follower()
 	damage := func() { // in a transaction, so that a concurrent write of bbolt is not damaged
-		b, err := f.data.Log.Unchecked().Get([]byte("Vote"))
+		b, err := f.data.Log.RawStore().Get([]byte("Vote"))
 		if err == nil {
 			b[len(b)-1]++ // an exclusive or would repair the byte the second time
-			err = f.data.Log.Unchecked().Set([]byte("Vote"), b)
+			err = f.data.Log.RawStore().Set([]byte("Vote"), b)
 		}
 		// The peer has just stopped, or has not voted yet.
 		if err != nil && !errors.Is(err, bbolterrors.ErrDatabaseNotOpen) && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
@@ -62,7 +62,7 @@ func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 		}
 		damage() // repeated, because a candidate writes its vote again
 		for id, n := range c.nodes {
-			if n.leads() {
+			if n.isLeader() {
 				ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 				defer cancel()
 				for other := range c.nodes {
@@ -74,13 +74,13 @@ func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 		}
 		return false
 	})
-	var corrupt *ErrCorruptLog
+	var corrupt *CorruptLogError
 	if err := f.Err(); !errors.As(err, &corrupt) {
 		t.Errorf("it stopped because of: %v", err)
 	}
 	delete(c.nodes, f.cfg.ID)
 	c.propose(c.leader(), "others go on")
-	var again *ErrCorruptLog
+	var again *CorruptLogError
 	if err := c.tryStart(f.cfg.ID); !errors.As(err, &again) {
 		t.Errorf("started again: %v", err)
 	}

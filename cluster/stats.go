@@ -13,66 +13,66 @@ import (
 type Stats struct {
 	Elections     uint64 // elections in which this peer was a candidate
 	LeaderChanges uint64 // times that this peer learnt of a leader, a new or the same one
-	DiskStalls    uint64 // writes to the log that took longer than Timing.Stall
+	DiskStalls    uint64 // writes to the log that took longer than Timing.DiskStall
 
 	Applied, Refused, Unknown uint64               // proposals made at this peer, by outcome
 	ProposedBytes             uint64               // total size of their commands
 	Proposals                 measure.Distribution // time from a proposal to its answer
 	// Time of the read-index rounds that this peer asked for.
-	Rounds        measure.Distribution
-	RoundFailures uint64               // rounds among them that failed
-	Apply         measure.Distribution // time that the state machine took for an entry
+	ReadIndexRounds   measure.Distribution
+	ReadIndexFailures uint64               // rounds among them that failed
+	Apply             measure.Distribution // time that the state machine took for an entry
 
 	Connections connlimit.Stats // of the peer port
 
 	// Snapshots taken by this peer, and received from a leader. The latter include Raft's part.
-	Taken, Installed SnapshotStats
-	SnapshotFailures uint64 // failed attempts to take a snapshot
+	SnapshotsTaken, SnapshotsInstalled SnapshotStats
+	SnapshotFailures                   uint64 // failed attempts to take a snapshot
 	// Failed attempts to install a leader's snapshot. An attempt that a newer one replaced does not
 	// count.
 	InstallFailures uint64
 }
 
 // SnapshotStats are the counters for one kind of snapshot.
-type SnapshotStats = storage.Counted
+type SnapshotStats = storage.SnapshotStats
 
 // Stats returns the counters without waiting for anything.
 func (n *Node) Stats() Stats {
-	said := &n.queue.said
-	installed, installFailures := n.transport.Installs()
+	said := &n.queue.stats
+	installed, installFailures := n.transport.InstallStats()
 	return Stats{
-		Elections: n.hub.elections.Load(), LeaderChanges: n.hub.leaders.Load(), DiskStalls: n.pulse.stalls.Load(),
-		Applied: said.applied.Load(), Refused: said.refused.Load(), Unknown: said.unknown.Load(), ProposedBytes: said.bytes.Load(), Proposals: said.took.Read(),
-		Rounds: n.reads.took.Read(), RoundFailures: n.reads.failures.Load(), Apply: n.machine.Took(),
-		Taken: n.taken.Read(), Installed: installed, SnapshotFailures: n.untaken.Load(), InstallFailures: installFailures,
-		Connections: n.port.Connections(),
+		Elections: n.leaderNotifier.elections.Load(), LeaderChanges: n.leaderNotifier.leaderChanges.Load(), DiskStalls: n.watchdogStats.diskStalls.Load(),
+		Applied: said.applied.Load(), Refused: said.refused.Load(), Unknown: said.unknown.Load(), ProposedBytes: said.bytes.Load(), Proposals: said.latency.Read(),
+		ReadIndexRounds: n.readIndex.latency.Read(), ReadIndexFailures: n.readIndex.failures.Load(), Apply: n.fsm.ApplyLatency(),
+		SnapshotsTaken: n.snapshotsTaken.Read(), SnapshotsInstalled: installed, SnapshotFailures: n.snapshotFailures.Load(), InstallFailures: installFailures,
+		Connections: n.mux.ConnStats(),
 	}
 }
 
-// Alive returns an error when this peer stands still until it is started again: it has stopped by
+// CheckAlive returns an error when this peer stands still until it is started again: it has stopped by
 // itself, or its watchdog no longer runs. It returns nil for a peer that is sealed, has no leader
 // or has not formed. It does not wait for anything.
-func (n *Node) Alive() error {
+func (n *Node) CheckAlive() error {
 	if err := n.Err(); err != nil {
 		return err
 	}
-	if since := n.pulse.since(); n.running.Load() && since > n.cfg.Timing.Disk {
+	if since := n.watchdogStats.sinceLastTick(); n.running.Load() && since > n.cfg.Timing.DiskTimeout {
 		return ErrNoProgress
 	}
 	return nil
 }
 
-// Tolerance returns how many more voters may fail before the cluster loses its majority. The leader
+// FailureTolerance returns how many more voters may fail before the cluster loses its majority. The leader
 // asks the other voters for their term, and waits for the slowest answer. It returns ErrNoLeader
 // when this peer does not lead.
-func (n *Node) Tolerance() (int, error) {
+func (n *Node) FailureTolerance() (int, error) {
 	r := n.raft.Load()
-	if r == nil || !n.leads() {
+	if r == nil || !n.isLeader() {
 		return 0, ErrNoLeader
 	}
 	conf, term := r.GetConfiguration().Configuration(), r.CurrentTerm()
-	votes := newTally(conf, n.cfg.ID)
-	for id := range (memberLog{n}).Answering(n.ctx, conf.Servers) {
+	votes := newVoteTally(conf, n.cfg.ID)
+	for id := range (membershipAdapter{n}).ReachableMembers(n.ctx, conf.Servers) {
 		votes.count(id, true)
 	}
 	if r.State() != raft.Leader || r.CurrentTerm() != term {
@@ -81,7 +81,7 @@ func (n *Node) Tolerance() (int, error) {
 	return max(0, votes.yes-votes.need), nil
 }
 
-func ahead(a, b uint64) uint64 {
+func subtractOrZero(a, b uint64) uint64 {
 	if a > b {
 		return a - b
 	}

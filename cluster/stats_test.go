@@ -9,7 +9,7 @@ import (
 
 // The counters change with the events: proposals by outcome, rounds, applied entries, elections,
 // snapshots.
-func TestStats(t *testing.T) {
+func TestStatsCountProposalsAndElections(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = steady
@@ -29,38 +29,38 @@ func TestStats(t *testing.T) {
 	if s.Applied-before.Applied != 3 || s.ProposedBytes-before.ProposedBytes != 9 || s.Proposals.Count()-before.Proposals.Count() != 3 || s.Refused != 0 || s.Unknown != 0 {
 		t.Errorf("proposals: %+v, before %+v", s, before)
 	}
-	if s.Rounds.Count() <= before.Rounds.Count() || s.Apply.Count() <= before.Apply.Count() {
-		t.Errorf("%d rounds, %d entries; before %d, %d", s.Rounds.Count(), s.Apply.Count(), before.Rounds.Count(), before.Apply.Count())
+	if s.ReadIndexRounds.Count() <= before.ReadIndexRounds.Count() || s.Apply.Count() <= before.Apply.Count() {
+		t.Errorf("%d rounds, %d entries; before %d, %d", s.ReadIndexRounds.Count(), s.Apply.Count(), before.ReadIndexRounds.Count(), before.Apply.Count())
 	}
 	if now := l.Stats(); now.Applied != there.Applied || now.Elections == 0 || now.LeaderChanges == 0 || s.LeaderChanges == 0 {
 		t.Errorf("the leader: %+v, before %+v", now, there)
 	}
-	if err := l.snapshot(l.raft.Load()); err != nil {
+	if err := l.takeSnapshot(l.raft.Load()); err != nil {
 		t.Fatal(err)
 	}
-	if taken := l.Stats().Taken; taken.Count != 1 || taken.Bytes <= 0 || taken.Took <= 0 {
+	if taken := l.Stats().SnapshotsTaken; taken.Count != 1 || taken.LastBytes <= 0 || taken.LastDuration <= 0 {
 		t.Errorf("taken: %+v", taken)
 	}
 
 	// Only the leader can tell how many voters may fail, from the voters that answer it.
-	if n, err := l.Tolerance(); n != 1 || err != nil {
+	if n, err := l.FailureTolerance(); n != 1 || err != nil {
 		t.Errorf("of three: %d, %v", n, err)
 	}
-	if _, err := f.Tolerance(); !errors.Is(err, ErrNoLeader) {
+	if _, err := f.FailureTolerance(); !errors.Is(err, ErrNoLeader) {
 		t.Errorf("a follower: %v", err)
 	}
 	c.stop(f.cfg.ID)
-	if n, err := l.Tolerance(); n != 0 || err != nil {
+	if n, err := l.FailureTolerance(); n != 0 || err != nil {
 		t.Errorf("of three, one down: %d, %v", n, err)
 	}
-	if err := l.Alive(); err != nil {
+	if err := l.CheckAlive(); err != nil {
 		t.Errorf("the leader: %v", err)
 	}
 }
 
 // A peer's lag counts the entries that a leader reported as committed, even those that the peer has
 // not received.
-func TestLag(t *testing.T) {
+func TestStatusReportsLag(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.startAll()
@@ -69,28 +69,28 @@ func TestLag(t *testing.T) {
 	var s Status
 	eventually(t, "told of what is committed, and no lag", func() bool {
 		s = f.Status()
-		heard := f.transport.Commit.Load()
+		heard := f.transport.LeaderCommit.Load()
 		return s.Lag == 0 && heard > 0 && heard >= s.CommitIndex && s.AppliedIndex > 0
 	})
-	f.transport.Commit.Store(s.CommitIndex + 7)
+	f.transport.LeaderCommit.Store(s.CommitIndex + 7)
 	if got := f.Status().Lag; got != 7 {
 		t.Errorf("7 entries away: %d", got)
 	}
 }
 
 // A peer whose watchdog no longer runs is not alive. See also stopsWithoutProgress.
-func TestAlive(t *testing.T) {
+func TestCheckAliveFailsWhenWatchdogStops(t *testing.T) {
 	t.Parallel()
-	n := &Node{life: newLife(testLogger("")), cfg: Config{Timing: Timing{Disk: time.Second}}, pulse: pulse{started: time.Now().Add(-time.Minute)}}
-	if err := n.Alive(); err != nil {
+	n := &Node{lifecycle: newLifecycle(testLogger("")), cfg: Config{Timing: Timing{DiskTimeout: time.Second}}, watchdogStats: watchdogStats{started: time.Now().Add(-time.Minute)}}
+	if err := n.CheckAlive(); err != nil {
 		t.Errorf("not running yet: %v", err)
 	}
 	n.running.Store(true)
-	if err := n.Alive(); !errors.Is(err, ErrNoProgress) {
+	if err := n.CheckAlive(); !errors.Is(err, ErrNoProgress) {
 		t.Errorf("nobody looked for a minute: %v", err)
 	}
-	n.pulse.last.Store(int64(time.Minute))
-	if err := n.Alive(); err != nil {
+	n.watchdogStats.last.Store(int64(time.Minute))
+	if err := n.CheckAlive(); err != nil {
 		t.Errorf("looked just now: %v", err)
 	}
 }

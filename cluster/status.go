@@ -14,12 +14,12 @@ import (
 type State string
 
 const (
-	Forming   State = "forming" // does not run Raft yet; Status.Problem has the reason
-	Follower  State = "follower"
-	Candidate State = "candidate"
-	Leads     State = "leader"
-	Removed   State = "removed" // was a member; serves nothing until an operator adds it again
-	Stopped   State = "stopped"
+	StateForming   State = "forming" // does not run Raft yet; Status.Problem has the reason
+	StateFollower  State = "follower"
+	StateCandidate State = "candidate"
+	StateLeader    State = "leader"
+	StateRemoved   State = "removed" // was a member; serves nothing until an operator adds it again
+	StateStopped   State = "stopped"
 )
 
 // Status describes a peer. Its fields are read one after the other, so they may differ slightly in
@@ -59,7 +59,7 @@ var AlarmKinds = alarm.Kinds
 
 // Status returns the current status without waiting for Raft or the disk.
 func (n *Node) Status() Status {
-	s := Status{ID: n.cfg.ID, State: Forming, LastContact: -1, AppliedIndex: n.Applied(), Alarms: n.alarms.List()}
+	s := Status{ID: n.cfg.ID, State: StateForming, LastContact: -1, AppliedIndex: n.Applied(), Alarms: n.alarms.List()}
 	s.ClusterID, s.Incarnation, s.Formed = n.Identity()
 	if s.Problem = n.Err(); s.Problem == nil {
 		s.Problem = n.members.Problem()
@@ -70,51 +70,51 @@ func (n *Node) Status() Status {
 			s.Members = append(s.Members, Member{ID: p.ID, Address: p.Address, Voter: true})
 		}
 		if n.ctx.Err() != nil {
-			s.State = Stopped
+			s.State = StateStopped
 		}
 		return s
 	}
 	state := r.State()
 	switch {
 	case n.ctx.Err() != nil || state == raft.Shutdown:
-		s.State = Stopped
-	case n.members.Removed():
-		s.State = Removed
+		s.State = StateStopped
+	case n.members.IsRemoved():
+		s.State = StateRemoved
 	case state == raft.Leader:
-		s.State = Leads
+		s.State = StateLeader
 	case state == raft.Candidate:
-		s.State = Candidate
+		s.State = StateCandidate
 	default:
-		s.State = Follower
+		s.State = StateFollower
 	}
-	s.Leader = n.leader()
+	s.Leader = n.leaderID()
 	s.Term, s.LastIndex, s.CommitIndex = r.CurrentTerm(), r.LastIndex(), r.CommitIndex()
 	stats := r.Stats()
 	s.SnapshotIndex, _ = strconv.ParseUint(stats["last_snapshot_index"], 10, 64)
-	s.LastTerm = position(stats).Term
+	s.LastTerm = lastPositionFromStats(stats).Term
 	s.CommitCommand = s.CommitIndex
-	if s.State != Stopped {
-		if command, err := n.reads.command(s.CommitIndex); err == nil {
+	if s.State != StateStopped {
+		if command, err := n.readIndex.lastCommandIndex(s.CommitIndex); err == nil {
 			s.CommitCommand = command
 		}
 	}
-	s.Lag = ahead(n.transport.Commit.Load(), max(s.CommitIndex, s.SnapshotIndex)) + ahead(s.CommitCommand, s.AppliedIndex)
+	s.Lag = subtractOrZero(n.transport.LeaderCommit.Load(), max(s.CommitIndex, s.SnapshotIndex)) + subtractOrZero(s.CommitCommand, s.AppliedIndex)
 	if state == raft.Leader {
 		s.LastContact = 0
 	} else if t := r.LastContact(); !t.IsZero() {
 		s.LastContact = time.Since(t)
 	}
-	s.Members = membersOf(r.GetConfiguration().Configuration())
+	s.Members = membersFromConfiguration(r.GetConfiguration().Configuration())
 	return s
 }
 
-func (n *Node) leads() bool {
+func (n *Node) isLeader() bool {
 	r := n.raft.Load()
 	return r != nil && r.State() == raft.Leader && n.ctx.Err() == nil
 }
 
-// leader returns the id of the leader that this peer knows, or "".
-func (n *Node) leader() string {
+// leaderID returns the id of the leader that this peer knows, or "".
+func (n *Node) leaderID() string {
 	r := n.raft.Load()
 	if r == nil {
 		return ""
@@ -123,8 +123,8 @@ func (n *Node) leader() string {
 	return string(id)
 }
 
-func (n *Node) whyNoLeader() error {
-	if n.members.Removed() {
+func (n *Node) noLeaderError() error {
+	if n.members.IsRemoved() {
 		return fmt.Errorf("%w: %w", ErrNotReady, ErrRemoved)
 	}
 	if n.raft.Load() == nil {

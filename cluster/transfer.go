@@ -13,10 +13,10 @@ import (
 )
 
 // TransferLeadership hands leadership to the peer to. When to is "", it chooses a voter that has
-// the whole log. It returns ErrNoLeader when this peer does not lead. ErrSilentPeer and
+// the whole log. It returns ErrNoLeader when this peer does not lead. ErrTransferTargetNotReady and
 // ErrUnknownPeer mean that nothing was done.
 func (n *Node) TransferLeadership(ctx context.Context, to string) error {
-	if !n.leads() {
+	if !n.isLeader() {
 		return fmt.Errorf("%w: this peer does not lead", ErrNoLeader)
 	}
 	r := n.raft.Load()
@@ -37,18 +37,18 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 	case to != "":
 		others = others[named : named+1]
 	}
-	next, err := n.successor(ctx, r, others)
+	next, err := n.pickTransferTarget(ctx, r, others)
 	if err != nil {
 		return err
 	}
-	if !n.futures.begin() {
+	if !n.futures.tryAdd() {
 		return ErrStopped
 	}
-	n.transfers.Add(1)
+	n.transfersInFlight.Add(1)
 	done := make(chan error, 1)
 	go func() {
 		defer n.futures.wg.Done()
-		defer n.transfers.Add(-1)
+		defer n.transfersInFlight.Add(-1)
 		done <- n.futures.await(r.LeadershipTransferToServer(next.ID, next.Address))
 	}()
 	select {
@@ -62,21 +62,21 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 	}
 }
 
-// successor returns the first candidate that answers, in this leader's term, that it has all
+// pickTransferTarget returns the first candidate that answers, in this leader's term, that it has all
 // entries of the current log.
 //
 // It asks the candidates before the library starts the transfer. The library would wait for a peer
 // that is down, or that it does not contact yet after it was down. Meanwhile it would refuse all
 // proposals (hashicorp/raft#696).
-func (n *Node) successor(ctx context.Context, r *raft.Raft, candidates []raft.Server) (raft.Server, error) {
-	ctx, cancel := context.WithTimeout(ctx, transport.TakeOverTimeout)
+func (n *Node) pickTransferTarget(ctx context.Context, r *raft.Raft, candidates []raft.Server) (raft.Server, error) {
+	ctx, cancel := context.WithTimeout(ctx, transport.TransferTimeout)
 	defer cancel()
 	term, last := r.CurrentTerm(), r.LastIndex()
 	found := make(chan raft.Server, len(candidates))
 	for _, s := range candidates {
 		go func() {
 			for ctx.Err() == nil {
-				if a, err := n.ask(ctx, string(s.ID), readindex.Term); err == nil && a.Term == term && a.Last >= last {
+				if a, err := n.queryPeer(ctx, string(s.ID), readindex.QueryTerm); err == nil && a.Term == term && a.LastIndex >= last {
 					found <- s
 					return
 				}
@@ -93,7 +93,7 @@ func (n *Node) successor(ctx context.Context, r *raft.Raft, candidates []raft.Se
 	case <-ctx.Done():
 	}
 	if len(candidates) == 1 {
-		return raft.Server{}, fmt.Errorf("%w (%s)", ErrSilentPeer, candidates[0].ID)
+		return raft.Server{}, fmt.Errorf("%w (%s)", ErrTransferTargetNotReady, candidates[0].ID)
 	}
-	return raft.Server{}, fmt.Errorf("%w (any other)", ErrSilentPeer)
+	return raft.Server{}, fmt.Errorf("%w (any other)", ErrTransferTargetNotReady)
 }

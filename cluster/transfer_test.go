@@ -22,17 +22,17 @@ func TestSlowTransferToAPeerThatIsDown(t *testing.T) {
 		c.propose(l, "while it is down")
 	}
 	term := l.Status().Term
-	if err := l.Transfer(t.Context(), id); !errors.Is(err, ErrSilentPeer) {
+	if err := l.RequestTransfer(t.Context(), id); !errors.Is(err, ErrTransferTargetNotReady) {
 		t.Errorf("to a peer that is down: %v", err)
 	}
-	if s := l.Status(); s.State != Leads || s.Term != term {
+	if s := l.Status(); s.State != StateLeader || s.Term != term {
 		t.Errorf("the leader is %s in term %d, and was in %d", s.State, s.Term, term)
 	}
 	c.propose(l, "at once")
 
 	c.start(id)
 	eventually(t, "it answers", func() bool { return c.nodes[id].Status().Leader != "" })
-	if err := l.Transfer(t.Context(), id); err != nil && !errors.Is(err, ErrSilentPeer) {
+	if err := l.RequestTransfer(t.Context(), id); err != nil && !errors.Is(err, ErrTransferTargetNotReady) {
 		t.Errorf("to a peer that has just come back: %v", err)
 	}
 	c.propose(c.leader(), "at once, too")
@@ -40,7 +40,7 @@ func TestSlowTransferToAPeerThatIsDown(t *testing.T) {
 	l = c.leader()
 	down = c.follower()
 	c.stop(down.cfg.ID)
-	must(t, l.Transfer(t.Context(), ""))
+	must(t, l.RequestTransfer(t.Context(), ""))
 	if now := c.leader().cfg.ID; now == l.cfg.ID || now == down.cfg.ID {
 		t.Errorf("%s leads after %s handed over, and %s is down", now, l.cfg.ID, down.cfg.ID)
 	}

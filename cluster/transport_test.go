@@ -24,7 +24,7 @@ func TestLeaderWithSlowDiskStaysLeader(t *testing.T) {
 	c.propose(l, "slow")
 	slow.Store(0)
 	c.propose(l, "fast")
-	if s := l.Status(); s.State != Leads || s.Term != term {
+	if s := l.Status(); s.State != StateLeader || s.Term != term {
 		t.Errorf("leadership was lost: %+v", s)
 	}
 }
@@ -48,7 +48,7 @@ func TestSlowElectionOnSlowDisks(t *testing.T) {
 	}
 	eventually(t, "another peer leads", func() bool {
 		for _, n := range c.nodes {
-			if n != l && n.Status().State == Leads {
+			if n != l && n.Status().State == StateLeader {
 				return true
 			}
 		}
@@ -61,7 +61,7 @@ func TestSlowElectionOnSlowDisks(t *testing.T) {
 
 // The disks of both followers stall repeatedly for twice the heartbeat timeout. No peer starts an
 // election, and all proposals are applied.
-func TestSlowStalledFollowersElectNobody(t *testing.T) {
+func TestSlowStalledFollowersStartNoElection(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	var slow atomic.Int64

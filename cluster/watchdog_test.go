@@ -16,10 +16,10 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
-// handTicked stops the time of the watchdog: it counts only the ticks that the test gives it. Each of its
+// withManualWatchdogTicks stops the time of the watchdog: it counts only the ticks that the test gives it. Each of its
 // bounds is 8 ticks.
-func handTicked(_ string, cfg *Config) {
-	cfg.Timing.Progress, cfg.Timing.Stall, cfg.Timing.Disk = time.Second, time.Second, time.Second
+func withManualWatchdogTicks(_ string, cfg *Config) {
+	cfg.Timing.ProgressTimeout, cfg.Timing.DiskStall, cfg.Timing.DiskTimeout = time.Second, time.Second, time.Second
 	cfg.watchdogTicks = make(chan time.Time)
 }
 
@@ -28,7 +28,7 @@ func tick(n *Node) bool {
 	select {
 	case n.cfg.watchdogTicks <- time.Time{}:
 		return true
-	case <-n.hangs:
+	case <-n.raftHung:
 		return false
 	}
 }
@@ -38,7 +38,7 @@ func tickAfterLoop(n *Node) bool {
 	select {
 	case <-n.transport.Probe():
 		return tick(n)
-	case <-n.hangs:
+	case <-n.raftHung:
 		return false
 	}
 }
@@ -62,7 +62,7 @@ func stopsWithoutProgress(t *testing.T, n *Node, why string, step func(*Node) bo
 	if err := n.Err(); !errors.Is(err, ErrNoProgress) || !strings.Contains(err.Error(), why) {
 		t.Errorf("it stopped because of %v", err)
 	}
-	if n.Alive() == nil {
+	if n.CheckAlive() == nil {
 		t.Error("it says that it is alive")
 	}
 }
@@ -75,7 +75,7 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	var hung atomic.Pointer[string]
 	release := make(chan struct{})
 	c.tune = func(id string, cfg *Config) {
-		cfg.Timing.Stall, cfg.Timing.Disk = 500*time.Millisecond, time.Hour
+		cfg.Timing.DiskStall, cfg.Timing.DiskTimeout = 500*time.Millisecond, time.Hour
 		cfg.beforeStore = func() error {
 			if at := hung.Load(); at != nil && *at == id {
 				<-release
@@ -97,7 +97,7 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	var next *Node
 	eventually(t, "another leader", func() bool {
 		for _, n := range c.nodes {
-			if n != old && n.leads() {
+			if n != old && n.isLeader() {
 				next = n
 			}
 		}
@@ -115,7 +115,7 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	if err := <-lost; !errors.Is(err, ErrUnknownOutcome) {
 		t.Errorf("the proposer was told: %v", err)
 	}
-	eventually(t, "the old leader to follow", func() bool { return old.Status().State == Follower && old.leader() != "" })
+	eventually(t, "the old leader to follow", func() bool { return old.Status().State == StateFollower && old.leaderID() != "" })
 	c.propose(old, "after")
 	if got := strings.Join(c.same(), " "); strings.Contains(got, "lost") || !strings.Contains(got, "during") || !strings.Contains(got, "after") {
 		t.Errorf("applied %s", got)
@@ -139,7 +139,7 @@ func offerSnapshot(l, to *Node) {
 func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = handTicked
+	c.tune = withManualWatchdogTicks
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	hold := make(chan struct{})
@@ -150,7 +150,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	sm.mu.Unlock()
 	c.propose(l, "stuck")
 	delete(c.nodes, f.cfg.ID)
-	eventually(t, "the entry", func() bool { return f.machine.Calls()%2 == 1 })
+	eventually(t, "the entry", func() bool { return f.fsm.ApplySeq()%2 == 1 })
 	// The peer f accepts the snapshot, and cannot restore it. This is no reason to wait longer. It
 	// cannot ask whether the others hold what the snapshot covers.
 	for _, p := range c.peers {
@@ -159,7 +159,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 		}
 	}
 	offerSnapshot(l, f)
-	eventually(t, "an install", f.transport.Installing)
+	eventually(t, "an install", f.transport.IsInstalling)
 	stopsWithoutProgress(t, f, "the state machine stays", tick)
 	c.propose(c.leader(), "after")
 	// The data is intact, so a new process could use it. In this test, the old Node locks the
@@ -173,7 +173,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 func TestStuckMainLoopStopsThePeer(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = handTicked
+	c.tune = withManualWatchdogTicks
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	// The library waits until a blocking observer is read.
@@ -197,7 +197,7 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 			continue
 		case <-time.After(500 * time.Millisecond):
 		}
-		if lock, err := storage.Lock(filepath.Join(c.dir, f.cfg.ID)); err == nil {
+		if lock, err := storage.LockDir(filepath.Join(c.dir, f.cfg.ID)); err == nil {
 			_ = lock.Close()
 			return
 		}
@@ -208,12 +208,12 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 func TestTransferThatNeverEndsStopsTheLeader(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1")
-	c.tune = handTicked
+	c.tune = withManualWatchdogTicks
 	c.startAll()
 	l := c.leader()
 	delete(c.nodes, "n1")
 	stopsWithoutProgress(t, l, "a transfer", func(n *Node) bool {
-		n.queue.refusals.Add(1) // the queue counts this when the library refuses a proposal
+		n.queue.transferRejections.Add(1) // the queue counts this when the library refuses a proposal
 		return tickAfterLoop(n)
 	})
 }
@@ -223,7 +223,7 @@ func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
 	c.tune = func(id string, cfg *Config) {
-		handTicked(id, cfg)
+		withManualWatchdogTicks(id, cfg)
 		if id == "n1" { // n1 leads without a majority
 			cfg.Timing.Heartbeat, cfg.Timing.Election, cfg.Timing.Lease = time.Hour, time.Hour, time.Hour
 		}
@@ -248,22 +248,22 @@ func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 	}()
 	eventually(t, "an entry that is not committed", func() bool { s := l.Status(); return s.LastIndex > s.CommitIndex })
 	keepsRunning(t, l)
-	if s := l.Status(); s.State != Leads || l.Err() != nil {
+	if s := l.Status(); s.State != StateLeader || l.Err() != nil {
 		t.Fatalf("without a majority: %v, %v", s.State, l.Err())
 	}
 	delete(c.nodes, "n1")
 	stopsWithoutProgress(t, l, "was not committed", func(n *Node) bool {
 		// As if the followers' main loops answered, and the library did not count the answers.
-		n.transport.Contact("n2").Answers.Add(1)
+		n.transport.FollowerStats("n2").Responses.Add(1)
 		return tickAfterLoop(n)
 	})
 }
 
 // In these conditions nothing moves, and the watchdog must not stop a peer.
-func TestSlowQuietIsNotStuck(t *testing.T) {
+func TestSlowIdleClusterDoesNotTripWatchdog(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = handTicked
+	c.tune = withManualWatchdogTicks
 	c.startAll()
 	l := c.leader()
 	c.propose(l, "before")
@@ -279,7 +279,7 @@ func TestSlowQuietIsNotStuck(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 500*time.Millisecond)
 	_, _ = l.Propose(ctx, []byte("alone")) // n1 no longer leads, or finds that out now
 	cancel()
-	eventually(t, "the leader to step down", func() bool { return !l.leads() })
+	eventually(t, "the leader to step down", func() bool { return !l.isLeader() })
 	keepsRunning(t, l)
 	c.net.heal()
 	c.propose(c.leader(), "after")

@@ -8,19 +8,19 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// LevelOf returns the lowest format level that supports the command.
-func LevelOf(c *fsmpb.Command) uint32 {
+// RequiredLevel returns the lowest format level that supports the command.
+func RequiredLevel(c *fsmpb.Command) uint32 {
 	if raise, ok := c.Op.(*fsmpb.Command_RaiseLevel); ok {
 		return raise.RaiseLevel.GetLevel()
 	}
 	return FirstLevel
 }
 
-// Encode marshals a command for proposing. It replaces a level of 0 by that of LevelOf. The only
+// Encode marshals a command for proposing. It replaces a level of 0 by that of RequiredLevel. The only
 // possible error is a string that is not UTF-8.
 func Encode(c *fsmpb.Command) ([]byte, error) {
 	if c.Level == 0 {
-		c.Level = LevelOf(c)
+		c.Level = RequiredLevel(c)
 	}
 	return proto.Marshal(c)
 }
@@ -48,15 +48,15 @@ func encodeResult(r *fsmpb.Result) []byte {
 type applier struct {
 	*state
 	hash    *hasher
-	changes *changes
-	beside  known  // see Options.Beside
-	time    int64  // time of the current command
-	plans   []plan // plans of the current transaction; the memory is reused
+	changes *changeSet
+	shared  sharedSecrets // see Options.ShareWith
+	time    int64         // time of the current command
+	plans   []opPlan      // plans of the current transaction; the memory is reused
 }
 
-// command applies one command and returns its result. The order of its checks is part of the format
+// applyCommand applies one command and returns its result. The order of its checks is part of the format
 // level.
-func (a *applier) command(b []byte, s shape) *fsmpb.Result {
+func (a *applier) applyCommand(b []byte, s scanResult) *fsmpb.Result {
 	c, bad := decode(b, s)
 	if bad == "" && c.WriteId != nil && c.WriteId.Index >= a.index {
 		// Such an id would stay above the floor after the window dropped its result.
@@ -82,7 +82,7 @@ func (a *applier) command(b []byte, s shape) *fsmpb.Result {
 			}
 			return e.result()
 		}
-		if w.Index < a.floor() {
+		if w.Index < a.dedupFloor() {
 			return a.reject(c, fsmpb.Code_WINDOW_EXPIRED, "")
 		}
 	}
@@ -90,15 +90,15 @@ func (a *applier) command(b []byte, s shape) *fsmpb.Result {
 	if op, ok := c.Op.(*fsmpb.Command_RefuseWrite); ok {
 		e := newWindowEntry(c.WriteId, a.index)
 		e.refusal = op.RefuseWrite.Refusal
-		a.remember(a.hash, e)
+		a.addToWindow(a.hash, e)
 		r := e.result()
 		r.Replayed = false
 		return r
 	}
-	if !a.stands(c.Basis) {
+	if !a.isBasisCurrent(c.Basis) {
 		return a.reject(c, fsmpb.Code_BASIS_MOVED, "")
 	}
-	r := a.do(c)
+	r := a.dispatch(c)
 	if r.Code != fsmpb.Code_OK {
 		rejected := a.reject(c, r.Code, r.Reason)
 		rejected.Operation = r.Operation
@@ -108,14 +108,14 @@ func (a *applier) command(b []byte, s shape) *fsmpb.Result {
 	if w := c.WriteId; w != nil {
 		e := newWindowEntry(w, a.index)
 		e.revision = r.Revision
-		e.keep(r.Operations)
-		a.remember(a.hash, e)
+		e.setResults(r.Operations)
+		a.addToWindow(a.hash, e)
 	}
 	return r
 }
 
-// stands reports whether everything that the proposer based its decision on is unchanged.
-func (a *applier) stands(b *fsmpb.Basis) bool {
+// isBasisCurrent reports whether everything that the proposer based its decision on is unchanged.
+func (a *applier) isBasisCurrent(b *fsmpb.Basis) bool {
 	switch {
 	case b == nil:
 		return true
@@ -138,14 +138,14 @@ func (a *applier) dataEpoch() []byte {
 	return nil
 }
 
-// do makes the remaining checks and changes the state. When the result is not OK, do changed
+// dispatch makes the remaining checks and changes the state. When the result is not OK, do changed
 // nothing, and reject completes the result.
-func (a *applier) do(c *fsmpb.Command) *fsmpb.Result {
+func (a *applier) dispatch(c *fsmpb.Command) *fsmpb.Result {
 	now := c.TimeUnixNano
 	a.time = now
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Found:
-		return a.found(op.Found, c.Level)
+		return a.applyFound(op.Found, c.Level)
 	case *fsmpb.Command_PutSettings:
 		return a.putSettings(op.PutSettings)
 	case *fsmpb.Command_BeginShareSet:
@@ -168,11 +168,11 @@ func (a *applier) do(c *fsmpb.Command) *fsmpb.Result {
 	// The other commands change secrets, policies or keys. They are refused while an operator has
 	// sealed the cluster.
 	if a.seal.Sealed {
-		return refuse(fsmpb.Code_SEALED, "")
+		return failure(fsmpb.Code_SEALED, "")
 	}
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Transaction:
-		return a.transaction(op.Transaction)
+		return a.applyTransaction(op.Transaction)
 	case *fsmpb.Command_PutPolicy:
 		return a.putPolicy(op.PutPolicy, now)
 	case *fsmpb.Command_DeletePolicy:
@@ -196,16 +196,16 @@ func (a *applier) do(c *fsmpb.Command) *fsmpb.Result {
 	case *fsmpb.Command_CommitRestore:
 		return a.commitRestore(op.CommitRestore)
 	}
-	return refuse(fsmpb.Code_INVALID, "no operation") // unreachable: decode refuses such commands
+	return failure(fsmpb.Code_INVALID, "no operation") // unreachable: decode refuses such commands
 }
 
-func refuse(code fsmpb.Code, reason string) *fsmpb.Result {
+func failure(code fsmpb.Code, reason string) *fsmpb.Result {
 	return &fsmpb.Result{Code: code, Reason: reason}
 }
 
-// revise returns the next revision. One counter serves all records. It advances with each change,
+// nextRevision returns the next revision. One counter serves all records. It advances with each change,
 // not with each entry, so that two changes of one record in one entry have different revisions.
-func (a *applier) revise() uint64 {
+func (a *applier) nextRevision() uint64 {
 	a.revision++
 	return a.revision
 }
@@ -221,7 +221,7 @@ func (a *applier) reject(c *fsmpb.Command, code fsmpb.Code, reason string) *fsmp
 		PendingSet:       a.seal.Pending.GetId(),
 		CommittedSet:     a.seal.Committed.GetId(),
 		SettingsRevision: a.settingsRevision,
-		WindowFloor:      a.floor(),
+		WindowFloor:      a.dedupFloor(),
 		ClusterId:        a.clusterID,
 		Incarnation:      a.incarnation,
 	}

@@ -145,10 +145,10 @@ func BenchmarkSnapshot(b *testing.B) {
 	})
 }
 
-// TestSlowMemory checks that a process with 100,000 secrets of 256 bytes fits into 200 MiB. Their live
+// TestSlowMemoryPerSecretIsBounded checks that a process with 100,000 secrets of 256 bytes fits into 200 MiB. Their live
 // memory must stay below half of that, because the garbage collector lets the heap double.
 // The size that state_limit_bytes bounds must be close to that live memory.
-func TestSlowMemory(t *testing.T) {
+func TestSlowMemoryPerSecretIsBounded(t *testing.T) {
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)

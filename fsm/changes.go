@@ -2,38 +2,38 @@ package fsm
 
 import "github.com/spike-ha/spike-ha/fsm/fsmpb"
 
-// changes collects the changes of one entry.
-type changes struct {
-	acts     []Act // all acts, in order
+// changeSet collects the changes of one entry.
+type changeSet struct {
+	events   []SecretEvent // all acts, in order
 	secrets  changeList[fsmpb.Secret]
 	policies changeList[fsmpb.Policy]
-	room     int  // number of commands in the entry
+	capacity int  // number of commands in the entry
 	reset    bool // a restore replaced the whole state
 }
 
-func newChanges() changes {
-	return changes{secrets: changeList[fsmpb.Secret]{at: map[Token]int{}}, policies: changeList[fsmpb.Policy]{at: map[Token]int{}}}
+func newChangeSet() changeSet {
+	return changeSet{secrets: changeList[fsmpb.Secret]{indexByToken: map[Token]int{}}, policies: changeList[fsmpb.Policy]{indexByToken: map[Token]int{}}}
 }
 
 // begin prepares for an entry with that many commands. Most commands change one secret.
-func (c *changes) begin(commands int) { c.room, c.secrets.room = commands, commands }
+func (c *changeSet) begin(commands int) { c.capacity, c.secrets.capacity = commands, commands }
 
-func (c *changes) act(a Act) {
-	if c.acts == nil {
-		c.acts = make([]Act, 0, c.room)
+func (c *changeSet) addEvent(a SecretEvent) {
+	if c.events == nil {
+		c.events = make([]SecretEvent, 0, c.capacity)
 	}
-	c.acts = append(c.acts, a)
+	c.events = append(c.events, a)
 }
 
-// delta returns the collected changes and resets c for the next entry. After a restore it returns
+// takeDelta returns the collected changes and resets c for the next entry. After a restore it returns
 // no lists, because they would begin in another state.
-func (c *changes) delta() Delta {
+func (c *changeSet) takeDelta() Delta {
 	if c.reset {
-		*c = newChanges()
+		*c = newChangeSet()
 		return Delta{Reset: true}
 	}
-	d := Delta{Secrets: c.secrets.take(), Policies: c.policies.take(), Acts: c.acts}
-	c.acts = nil
+	d := Delta{Secrets: c.secrets.take(), Policies: c.policies.take(), Events: c.events}
+	c.events = nil
 	return d
 }
 
@@ -42,19 +42,19 @@ func (c *changes) delta() Delta {
 type changeList[R any] struct {
 	list []Change[R]
 	// The index of each token in list; for look-ups only, because map order is random.
-	at   map[Token]int
-	room int // expected number of changes
+	indexByToken map[Token]int
+	capacity     int // expected number of changes
 }
 
 // add records a change. old is nil for a new record, and n is nil for a removed one.
 func (l *changeList[R]) add(t Token, old, n *R) {
-	at, seen := l.at[t]
+	at, seen := l.indexByToken[t]
 	if !seen {
 		if l.list == nil {
-			l.list = make([]Change[R], 0, l.room)
+			l.list = make([]Change[R], 0, l.capacity)
 		}
 		at = len(l.list)
-		l.at[t] = at
+		l.indexByToken[t] = at
 		l.list = append(l.list, Change[R]{Token: t, Old: old})
 	}
 	l.list[at].New = n
@@ -69,6 +69,6 @@ func (l *changeList[R]) take() []Change[R] {
 		}
 	}
 	l.list = nil
-	clear(l.at)
+	clear(l.indexByToken)
 	return kept
 }

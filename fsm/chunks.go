@@ -14,7 +14,7 @@ import (
 
 // BeginRestore returns the command that announces the secrets and policies of v.
 func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
-	data := v.data.bytes()
+	data := v.dataHash.bytes()
 	b := &fsmpb.BeginRestore{Id: id[:], Request: request[:], DataHash: data[:], Secrets: uint64(v.secrets.len()), Policies: uint64(v.policies.len()), Revision: v.revision}
 	v.secrets.scan(func(r *secretRecord) bool {
 		b.Versions += uint64(len(r.pb.Versions))
@@ -28,44 +28,44 @@ func (v *View) BeginRestore(id, request [16]byte) *fsmpb.BeginRestore {
 // memory with v.
 func (v *View) RestoreChunks(id [16]byte, size int) iter.Seq[*fsmpb.RestoreChunk] {
 	return func(yield func(*fsmpb.RestoreChunk) bool) {
-		c := &chunker{id: id, limit: size, yield: yield, more: true}
+		c := &chunker{id: id, limit: size, yield: yield, wantsMore: true}
 		v.secrets.scan(func(r *secretRecord) bool {
-			c.secret(&r.pb)
-			return c.more
+			c.addSecret(&r.pb)
+			return c.wantsMore
 		})
 		v.policies.scan(func(r *policyRecord) bool {
-			c.room(proto.Size(&r.pb)+recordFrame, 1)
+			c.ensureRoom(proto.Size(&r.pb)+recordFramingBytes, 1)
 			c.chunk.Policies = append(c.chunk.Policies, &r.pb)
-			return c.more
+			return c.wantsMore
 		})
 		c.emit(false)
 	}
 }
 
-// recordFrame is an upper bound of the bytes that protobuf adds around a record.
-const recordFrame = 8
+// recordFramingBytes is an upper bound of the bytes that protobuf adds around a record.
+const recordFramingBytes = 8
 
 type chunker struct {
-	id       [16]byte
-	limit    int
-	yield    func(*fsmpb.RestoreChunk) bool
-	more     bool // the caller wants more chunks
-	sequence uint64
-	chunk    *fsmpb.RestoreChunk // nil if the next record begins a new chunk
-	size     int                 // bytes in chunk
-	count    int                 // records in chunk
+	id        [16]byte
+	limit     int
+	yield     func(*fsmpb.RestoreChunk) bool
+	wantsMore bool // the caller wants more chunks
+	sequence  uint64
+	chunk     *fsmpb.RestoreChunk // nil if the next record begins a new chunk
+	size      int                 // bytes in chunk
+	count     int                 // records in chunk
 }
 
-// room adds a record's size to the current chunk. If the record does not fit, room first emits that
+// ensureRoom adds a record's size to the current chunk. If the record does not fit, room first emits that
 // chunk and begins a new one.
-func (c *chunker) room(size, count int) {
-	if c.count > 0 && (c.size+size > c.limit || c.count+count > MaxStaged) {
+func (c *chunker) ensureRoom(size, count int) {
+	if c.count > 0 && (c.size+size > c.limit || c.count+count > MaxChunkRecords) {
 		c.emit(false)
 	}
-	c.take(size, count)
+	c.reserve(size, count)
 }
 
-func (c *chunker) take(size, count int) {
+func (c *chunker) reserve(size, count int) {
 	if c.chunk == nil {
 		c.sequence++
 		c.chunk = &fsmpb.RestoreChunk{Id: c.id[:], Sequence: c.sequence}
@@ -75,30 +75,30 @@ func (c *chunker) take(size, count int) {
 }
 
 func (c *chunker) emit(partial bool) {
-	if c.chunk != nil && c.more {
+	if c.chunk != nil && c.wantsMore {
 		c.chunk.Partial = partial
-		c.more = c.yield(c.chunk)
+		c.wantsMore = c.yield(c.chunk)
 	}
 	c.chunk, c.size, c.count = nil, 0, 0
 }
 
-// secret puts a secret into one chunk, or into several if it is too large for one.
-func (c *chunker) secret(s *fsmpb.Secret) {
-	if size := proto.Size(s) + recordFrame; size <= c.limit {
-		c.room(size, 1+len(s.Versions))
+// addSecret puts a secret into one chunk, or into several if it is too large for one.
+func (c *chunker) addSecret(s *fsmpb.Secret) {
+	if size := proto.Size(s) + recordFramingBytes; size <= c.limit {
+		c.ensureRoom(size, 1+len(s.Versions))
 		c.chunk.Secrets = append(c.chunk.Secrets, s)
 		return
 	}
 	c.emit(false)
-	for rest, unsent := s.Versions, true; unsent && c.more; unsent = len(rest) > 0 { // once without versions
-		part := headOf(s)
-		c.take(proto.Size(part)+recordFrame, 1)
+	for rest, unsent := s.Versions, true; unsent && c.wantsMore; unsent = len(rest) > 0 { // once without versions
+		part := metadataOf(s)
+		c.reserve(proto.Size(part)+recordFramingBytes, 1)
 		for n := 0; len(rest) > 0; n++ {
-			size := proto.Size(rest[0]) + recordFrame
+			size := proto.Size(rest[0]) + recordFramingBytes
 			if n > 0 && c.size+size > c.limit {
 				break
 			}
-			c.take(size, 1)
+			c.reserve(size, 1)
 			part.Versions, rest = append(part.Versions, rest[0]), rest[1:]
 		}
 		c.chunk.Secrets = []*fsmpb.Secret{part}
@@ -106,8 +106,8 @@ func (c *chunker) secret(s *fsmpb.Secret) {
 	}
 }
 
-// Staged is the progress of a restore that was begun and is not committed.
-type Staged struct {
+// StagedRestore is the progress of a restore that was begun and is not committed.
+type StagedRestore struct {
 	ID       [16]byte
 	Next     uint64 // sequence number of the chunk that the staging area expects
 	Records  uint64 // number of staged secrets and policies
@@ -116,87 +116,87 @@ type Staged struct {
 }
 
 // Staged returns the progress of the staged restore; ok is false if there is none.
-func (v *View) Staged() (s Staged, ok bool) {
+func (v *View) Staged() (s StagedRestore, ok bool) {
 	if v.staging == nil {
 		return s, false
 	}
 	a := v.staging.begun
-	return Staged{ID: [16]byte(a.Id), Next: v.staging.next, Records: uint64(v.staging.secrets.len() + v.staging.policies.len()),
+	return StagedRestore{ID: [16]byte(a.Id), Next: v.staging.next, Records: uint64(v.staging.secrets.len() + v.staging.policies.len()),
 		Expected: a.Secrets + a.Policies, Bytes: v.staging.size}, true
 }
 
 // Restored returns the last restore that was committed, or nil.
 func (v *View) Restored() *fsmpb.Restored { return v.restored }
 
-// Difference counts the differences between two states.
-type Difference struct {
-	Secrets, Policies Changes
+// Diff counts the differences between two states.
+type Diff struct {
+	Secrets, Policies ChangeCounts
 	// Newest is the time of the newest change in the first state, in Unix nanoseconds by the clock
 	// of the proposer. It is 0 if that state is empty.
 	Newest int64
 }
 
-// Changes count the records that are added, removed and changed on the way from one state to
+// ChangeCounts count the records that are added, removed and changed on the way from one state to
 // another.
-type Changes struct{ Appear, Vanish, Change uint64 }
+type ChangeCounts struct{ Added, Removed, Changed uint64 }
 
-// DifferenceTo returns what replacing v by to would change. It compares revisions and times, not
+// DiffTo returns what replacing v by to would change. It compares revisions and times, not
 // ciphertexts. So a record that was only encrypted again counts as unchanged.
-func (v *View) DifferenceTo(to *View) Difference {
-	secrets, policies, newest := v.difference(to)
-	return Difference{Secrets: secrets.count(), Policies: policies.count(), Newest: newest}
+func (v *View) DiffTo(to *View) Diff {
+	secrets, policies, newest := v.diff(to)
+	return Diff{Secrets: secrets.count(), Policies: policies.count(), Newest: newest}
 }
 
-// ChangedTokens has the tokens of the records that Changes counts, in their order.
-type ChangedTokens struct{ Appear, Vanish, Change []Token }
+// ChangedTokens has the tokens of the records that ChangeCounts counts, in their order.
+type ChangedTokens struct{ Added, Removed, Changed []Token }
 
-func (t ChangedTokens) count() Changes {
-	return Changes{Appear: uint64(len(t.Appear)), Vanish: uint64(len(t.Vanish)), Change: uint64(len(t.Change))}
+func (t ChangedTokens) count() ChangeCounts {
+	return ChangeCounts{Added: uint64(len(t.Added)), Removed: uint64(len(t.Removed)), Changed: uint64(len(t.Changed))}
 }
 
-// TokensChangedBy returns the records that DifferenceTo counts.
+// TokensChangedBy returns the records that DiffTo counts.
 func (v *View) TokensChangedBy(to *View) (secrets, policies ChangedTokens) {
-	secrets, policies, _ = v.difference(to)
+	secrets, policies, _ = v.diff(to)
 	return secrets, policies
 }
 
-func (v *View) difference(to *View) (secrets, policies ChangedTokens, newest int64) {
-	secrets = compare(v.secrets, to.secrets, func(a, b *secretRecord) bool {
+func (v *View) diff(to *View) (secrets, policies ChangedTokens, newest int64) {
+	secrets = diffTrees(v.secrets, to.secrets, func(a, b *secretRecord) bool {
 		newest = max(newest, a.pb.Updated)
-		return b == nil || a.head == b.head
+		return b == nil || a.metadataHash == b.metadataHash
 	})
-	policies = compare(v.policies, to.policies, func(a, b *policyRecord) bool {
+	policies = diffTrees(v.policies, to.policies, func(a, b *policyRecord) bool {
 		newest = max(newest, a.pb.Updated)
 		return b == nil || a.pb.Revision == b.pb.Revision && a.pb.Created == b.pb.Created && a.pb.Updated == b.pb.Updated
 	})
 	return secrets, policies, newest
 }
 
-// compare walks two trees at once. It calls same for each record of the first tree, with the record
+// diffTrees walks two trees at once. It calls same for each record of the first tree, with the record
 // of the same token in the second tree or with nil.
-func compare[R keyed](from, to tree[R], same func(a, b R) bool) (c ChangedTokens) {
+func diffTrees[R tokenRecord](from, to tree[R], same func(a, b R) bool) (c ChangedTokens) {
 	var none R
 	next, stop := iter.Pull(func(yield func(R) bool) { to.scan(yield) })
 	defer stop()
 	other, ok := next()
 	from.scan(func(r R) bool {
 		for ok && bytes.Compare(other.key()[:], r.key()[:]) < 0 {
-			c.Appear = append(c.Appear, *other.key())
+			c.Added = append(c.Added, *other.key())
 			other, ok = next()
 		}
 		if !ok || *other.key() != *r.key() {
 			same(r, none)
-			c.Vanish = append(c.Vanish, *r.key())
+			c.Removed = append(c.Removed, *r.key())
 			return true
 		}
 		if !same(r, other) {
-			c.Change = append(c.Change, *r.key())
+			c.Changed = append(c.Changed, *r.key())
 		}
 		other, ok = next()
 		return true
 	})
 	for ; ok; other, ok = next() {
-		c.Appear = append(c.Appear, *other.key())
+		c.Added = append(c.Added, *other.key())
 	}
 	return c
 }

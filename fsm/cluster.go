@@ -17,17 +17,17 @@ func (a *applier) putPolicy(p *fsmpb.PutPolicy, now int64) *fsmpb.Result {
 		was, revision, n.pb.Created = old.size, old.pb.Revision, old.pb.Created
 	}
 	if p.ExpectedRevision != revision {
-		return refuse(fsmpb.Code_CONFLICT, "the policy changed")
+		return failure(fsmpb.Code_CONFLICT, "the policy changed")
 	}
 	if n.size > was && a.size-was+n.size > a.settings.StateLimitBytes {
-		return refuse(fsmpb.Code_STATE_FULL, "")
+		return failure(fsmpb.Code_STATE_FULL, "")
 	}
-	a.policyRevision = a.revise()
+	a.policyRevision = a.nextRevision()
 	n.pb.Revision = a.policyRevision
 	n.hash = a.hash.policy(&n.pb)
-	a.sums.data = a.sums.data.plus(n.hash)
+	a.hashes.data = a.hashes.data.plus(n.hash)
 	if exists {
-		a.sums.data = a.sums.data.minus(old.hash)
+		a.hashes.data = a.hashes.data.minus(old.hash)
 	}
 	a.size += n.size - was
 	a.policies.set(n)
@@ -40,13 +40,13 @@ func (a *applier) putPolicy(p *fsmpb.PutPolicy, now int64) *fsmpb.Result {
 func (a *applier) deletePolicy(p *fsmpb.DeletePolicy) *fsmpb.Result {
 	old, ok := a.policies.get(Token(p.Token))
 	if !ok {
-		return refuse(fsmpb.Code_NOT_FOUND, "")
+		return failure(fsmpb.Code_NOT_FOUND, "")
 	}
 	if p.ExpectedRevision != old.pb.Revision {
-		return refuse(fsmpb.Code_CONFLICT, "the policy changed")
+		return failure(fsmpb.Code_CONFLICT, "the policy changed")
 	}
-	a.policyRevision = a.revise()
-	a.sums.data = a.sums.data.minus(old.hash)
+	a.policyRevision = a.nextRevision()
+	a.hashes.data = a.hashes.data.minus(old.hash)
 	a.size -= old.size
 	a.policies.delete(old)
 	a.dirty.policies = true
@@ -54,35 +54,35 @@ func (a *applier) deletePolicy(p *fsmpb.DeletePolicy) *fsmpb.Result {
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-// found gives the state its identity and its format level. A repeated command is accepted if the
+// applyFound gives the state its identity and its format level. A repeated command is accepted if the
 // identity is the same. It does not compare the settings, because they may have changed since.
-func (a *applier) found(f *fsmpb.Found, level uint32) *fsmpb.Result {
+func (a *applier) applyFound(f *fsmpb.Found, level uint32) *fsmpb.Result {
 	if len(a.clusterID) != 0 {
 		if bytes.Equal(a.clusterID, f.ClusterId) && a.incarnation == f.Incarnation {
 			return &fsmpb.Result{Code: fsmpb.Code_OK}
 		}
-		return refuse(fsmpb.Code_CONFLICT, "founded as another cluster")
+		return failure(fsmpb.Code_CONFLICT, "founded as another cluster")
 	}
 	a.clusterID, a.incarnation, a.level = f.ClusterId, f.Incarnation, level
-	return a.adopt(f.Settings)
+	return a.applySettings(f.Settings)
 }
 
 // putSettings replaces the settings. It accepts a limit below the current size: from then on only
 // commands that grow the state are refused. A smaller write-id window drops results at once.
 func (a *applier) putSettings(p *fsmpb.PutSettings) *fsmpb.Result {
 	if p.ExpectedRevision != a.settingsRevision {
-		return refuse(fsmpb.Code_CONFLICT, "the settings changed")
+		return failure(fsmpb.Code_CONFLICT, "the settings changed")
 	}
-	return a.adopt(p.Settings)
+	return a.applySettings(p.Settings)
 }
 
-func (a *applier) adopt(s *fsmpb.Settings) *fsmpb.Result {
+func (a *applier) applySettings(s *fsmpb.Settings) *fsmpb.Result {
 	settings, bad := withDefaults(s)
 	if bad != "" {
-		return refuse(fsmpb.Code_INVALID, bad) // unreachable: decode refuses such commands
+		return failure(fsmpb.Code_INVALID, bad) // unreachable: decode refuses such commands
 	}
 	a.settings = settings
-	a.settingsRevision = a.revise()
+	a.settingsRevision = a.nextRevision()
 	a.dirty.settings = true
 	a.trimWindow(a.hash)
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
@@ -95,8 +95,8 @@ func (a *applier) raiseLevel(r *fsmpb.RaiseLevel) *fsmpb.Result {
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-// reseal replaces the state of the seal with a changed copy.
-func (a *applier) reseal(change func(*fsmpb.SealState)) *fsmpb.Result {
+// updateSealState replaces the state of the seal with a changed copy.
+func (a *applier) updateSealState(change func(*fsmpb.SealState)) *fsmpb.Result {
 	old := a.seal
 	n := &fsmpb.SealState{Sealed: old.Sealed, Generation: old.Generation, Committed: old.Committed,
 		Pending: old.Pending, Keyring: old.Keyring, Epochs: old.Epochs, RecoveryIndex: old.RecoveryIndex, RecoveryTime: old.RecoveryTime}
@@ -116,27 +116,27 @@ func (a *applier) beginShareSet(b *fsmpb.BeginShareSet) *fsmpb.Result {
 	}
 	committed := a.seal.Committed.GetId()
 	if !bytes.Equal(supersedes, committed) {
-		return refuse(fsmpb.Code_CONFLICT, "another share set is committed")
+		return failure(fsmpb.Code_CONFLICT, "another share set is committed")
 	}
 	if bytes.Equal(b.Set.Id, committed) {
-		return refuse(fsmpb.Code_CONFLICT, "this share set is committed already")
+		return failure(fsmpb.Code_CONFLICT, "this share set is committed already")
 	}
-	return a.reseal(func(s *fsmpb.SealState) { s.Pending = b.Set })
+	return a.updateSealState(func(s *fsmpb.SealState) { s.Pending = b.Set })
 }
 
 // commitShareSet makes the pending share set the committed one, and stores the keyring that is
 // encrypted under its root key.
 func (a *applier) commitShareSet(c *fsmpb.CommitShareSet) *fsmpb.Result {
 	if !bytes.Equal(c.Id, a.seal.Pending.GetId()) {
-		return refuse(fsmpb.Code_SUPERSEDED, "")
+		return failure(fsmpb.Code_SUPERSEDED, "")
 	}
 	if c.Incarnation != 0 {
 		if c.Incarnation < a.incarnation {
-			return refuse(fsmpb.Code_CONFLICT, "the incarnation would fall")
+			return failure(fsmpb.Code_CONFLICT, "the incarnation would fall")
 		}
 		a.incarnation = c.Incarnation
 	}
-	return a.reseal(func(s *fsmpb.SealState) {
+	return a.updateSealState(func(s *fsmpb.SealState) {
 		s.Committed, s.Pending, s.Keyring, s.Epochs = s.Pending, nil, c.Keyring, c.Epochs
 		// Recovery shares of the previous set no longer open anything.
 		s.RecoveryIndex, s.RecoveryTime = 0, 0
@@ -146,28 +146,28 @@ func (a *applier) commitShareSet(c *fsmpb.CommitShareSet) *fsmpb.Result {
 // abandonShareSet drops the pending share set.
 func (a *applier) abandonShareSet(c *fsmpb.AbandonShareSet) *fsmpb.Result {
 	if !bytes.Equal(c.Id, a.seal.Pending.GetId()) {
-		return refuse(fsmpb.Code_SUPERSEDED, "")
+		return failure(fsmpb.Code_SUPERSEDED, "")
 	}
-	return a.reseal(func(s *fsmpb.SealState) { s.Pending = nil })
+	return a.updateSealState(func(s *fsmpb.SealState) { s.Pending = nil })
 }
 
 // setSeal seals or unseals the cluster by order of an operator.
 func (a *applier) setSeal(p *fsmpb.SetSeal) *fsmpb.Result {
 	if p.ExpectedGeneration != a.seal.Generation {
-		return refuse(fsmpb.Code_CONFLICT, "the seal changed")
+		return failure(fsmpb.Code_CONFLICT, "the seal changed")
 	}
 	if len(p.Committed) != 0 && !bytes.Equal(p.Committed, a.seal.Committed.GetId()) {
-		return refuse(fsmpb.Code_CONFLICT, "another share set is committed")
+		return failure(fsmpb.Code_CONFLICT, "another share set is committed")
 	}
-	return a.reseal(func(s *fsmpb.SealState) { s.Sealed, s.Generation = p.Sealed, s.Generation+1 })
+	return a.updateSealState(func(s *fsmpb.SealState) { s.Sealed, s.Generation = p.Sealed, s.Generation+1 })
 }
 
 // recordRecovery records that people hold recovery shares of the committed set.
 func (a *applier) recordRecovery(p *fsmpb.RecordRecovery, now int64) *fsmpb.Result {
 	if !bytes.Equal(p.Committed, a.seal.Committed.GetId()) {
-		return refuse(fsmpb.Code_SUPERSEDED, "")
+		return failure(fsmpb.Code_SUPERSEDED, "")
 	}
-	return a.reseal(func(s *fsmpb.SealState) { s.RecoveryIndex, s.RecoveryTime = a.index, now })
+	return a.updateSealState(func(s *fsmpb.SealState) { s.RecoveryIndex, s.RecoveryTime = a.index, now })
 }
 
 // anchorAudit records the head of a peer's audit chain. It works while the cluster is sealed and
@@ -178,14 +178,14 @@ func (a *applier) anchorAudit(p *fsmpb.AnchorAudit, now int64) *fsmpb.Result {
 	old, exists := a.anchors.Get(n)
 	switch {
 	case exists && p.Count <= old.Count:
-		return refuse(fsmpb.Code_CONFLICT, "the audit chain is anchored further on")
+		return failure(fsmpb.Code_CONFLICT, "the audit chain is anchored further on")
 	case exists:
-		a.sums.anchors = a.sums.anchors.minus(a.hash.anchor(old))
+		a.hashes.anchors = a.hashes.anchors.minus(a.hash.anchor(old))
 		a.size -= anchorSize(old)
 	case a.anchors.Len() >= MaxAnchors:
-		return refuse(fsmpb.Code_TOO_LARGE, "too many peers have anchored")
+		return failure(fsmpb.Code_TOO_LARGE, "too many peers have anchored")
 	}
-	a.sums.anchors = a.sums.anchors.plus(a.hash.anchor(n))
+	a.hashes.anchors = a.hashes.anchors.plus(a.hash.anchor(n))
 	a.size += anchorSize(n)
 	a.anchors.Set(n)
 	a.dirty.anchors = true

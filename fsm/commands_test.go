@@ -111,7 +111,7 @@ func TestRejections(t *testing.T) {
 	}
 }
 
-func TestBasisThatStands(t *testing.T) {
+func TestCommandWithCurrentBasisIsApplied(t *testing.T) {
 	t.Parallel()
 	m, a, _, p := ready(t)
 	zero := uint64(0)
@@ -120,10 +120,10 @@ func TestBasisThatStands(t *testing.T) {
 	want(t, do(t, m, c), fsmpb.Code_OK)
 }
 
-func TestBeforeFounding(t *testing.T) {
+func TestCommandsAreRejectedBeforeBootstrap(t *testing.T) {
 	t.Parallel()
 	m := fsm.New(fsm.Options{})
-	if m.View().Founded() || m.View().Seal() == nil || m.View().Settings() == nil {
+	if m.View().IsBootstrapped() || m.View().Seal() == nil || m.View().Settings() == nil {
 		t.Fatal("not an empty view")
 	}
 	for _, c := range []*fsmpb.Command{put("a", 0, 1, "x"), del("a", 0), undel("a", 0), destroy("a", 0, 1), purge("a", 0),
@@ -255,7 +255,7 @@ func TestUnknownLevelStopsTheWholeEntry(t *testing.T) {
 	newer = protowire.AppendTag(newer, 200, protowire.BytesType)
 	newer = protowire.AppendBytes(newer, []byte("?"))
 	_, err := m.Apply(7, 1, [][]byte{encode(t, put("a", 0, 1, "x")), newer})
-	var unknown *fsm.ErrUnknownLevel
+	var unknown *fsm.UnknownLevelError
 	if !errors.As(err, &unknown) || unknown.Level != fsm.Level+1 || unknown.Known != fsm.Level || unknown.Index != 7 {
 		t.Fatal(err)
 	}
@@ -267,11 +267,11 @@ func TestUnknownLevelStopsTheWholeEntry(t *testing.T) {
 	}
 }
 
-func TestOutOfOrder(t *testing.T) {
+func TestOutOfOrderIndexIsRejected(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
 	_, err := m.Apply(1, 1, nil)
-	var order *fsm.ErrOutOfOrder
+	var order *fsm.OutOfOrderError
 	if !errors.As(err, &order) {
 		t.Fatal(err)
 	}
@@ -285,7 +285,7 @@ func edited(c *fsmpb.Command, f func(*fsmpb.Command)) *fsmpb.Command {
 	return c
 }
 
-func TestMalformed(t *testing.T) {
+func TestMalformedCommandsAreInvalid(t *testing.T) {
 	t.Parallel()
 	m, a, _, _ := ready(t)
 	good := encode(t, put("a", a, 3, "x"))
@@ -333,15 +333,15 @@ func TestMalformed(t *testing.T) {
 		"no settings needed": field(noOp, 16, nil),
 		"nested noise":       field(noOp, 17, []byte{0xff}),
 		"token":              secretWith(func(p *fsmpb.Operation) { p.Token = p.Token[:31] }),
-		"key id":             secretWith(func(p *fsmpb.Operation) { p.PathKeyId = make([]byte, fsm.MaxKeyID+1) }),
-		"name":               secretWith(func(p *fsmpb.Operation) { p.Name = make([]byte, fsm.MaxName+1) }),
+		"key id":             secretWith(func(p *fsmpb.Operation) { p.PathKeyId = make([]byte, fsm.MaxKeyIDBytes+1) }),
+		"name":               secretWith(func(p *fsmpb.Operation) { p.Name = make([]byte, fsm.MaxNameBytes+1) }),
 		"no name":            encode(t, transaction(&fsmpb.Operation{Kind: fsmpb.Operation_PUT, Token: token("new"), Version: 1, Value: []byte{1}})),
 		"value":              secretWith(func(p *fsmpb.Operation) { p.Value = nil }),
 		"version":            secretWith(func(p *fsmpb.Operation) { p.Version = 0 }),
 		"settings in a put":  secretWith(func(p *fsmpb.Operation) { p.MaxVersions = 1 }),
 		"expiry":             secretWith(func(p *fsmpb.Operation) { p.Expires = -1 }),
 		"max versions":       encode(t, configure("a", a, &fsmpb.Operation{MaxVersions: fsm.MaxVersions + 1})),
-		"custom metadata":    encode(t, configure("a", a, &fsmpb.Operation{Custom: make([]byte, fsm.MaxCustom+1)})),
+		"custom metadata":    encode(t, configure("a", a, &fsmpb.Operation{Custom: make([]byte, fsm.MaxCustomMetadataBytes+1)})),
 		"delete after":       encode(t, configure("a", a, &fsmpb.Operation{DeleteAfter: fsm.MaxDeleteAfter + 1})),
 		"value to configure": encode(t, configure("a", a, &fsmpb.Operation{Value: []byte("x")})),
 		"nothing to name":    encode(t, transaction(&fsmpb.Operation{Kind: fsmpb.Operation_CONFIGURE, Token: token("new")})),
@@ -358,7 +358,7 @@ func TestMalformed(t *testing.T) {
 		"write id":           edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 15)} }),
 		"write id request":   edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 16), Request: make([]byte, 33)} }),
 		"write id's future":  edit(func(c *fsmpb.Command) { c.WriteId = &fsmpb.WriteID{Id: make([]byte, 16), Index: 1 << 40} }),
-		"data epoch":         edit(func(c *fsmpb.Command) { c.Basis = &fsmpb.Basis{DataEpoch: make([]byte, fsm.MaxKeyID+1)} }),
+		"data epoch":         edit(func(c *fsmpb.Command) { c.Basis = &fsmpb.Basis{DataEpoch: make([]byte, fsm.MaxKeyIDBytes+1)} }),
 		"cluster id":         encode(t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: make([]byte, 16), Incarnation: 1}}}),
 		"share set id":       set(func(s *fsmpb.ShareSet) { s.Id = make([]byte, 16) }),
 		"threshold":          set(func(s *fsmpb.ShareSet) { s.Threshold = 4 }),
@@ -368,7 +368,7 @@ func TestMalformed(t *testing.T) {
 		"keepers":            set(func(s *fsmpb.ShareSet) { s.Keepers = nil }),
 		"keeper":             set(func(s *fsmpb.ShareSet) { s.Keepers[0] = strings.Repeat("k", 256) }),
 		"shares":             set(func(s *fsmpb.ShareSet) { s.Shares = 1 << 30 }),
-		"keyring":            commits(func(c *fsmpb.CommitShareSet) { c.Keyring = make([]byte, fsm.MaxKeyring+1) }),
+		"keyring":            commits(func(c *fsmpb.CommitShareSet) { c.Keyring = make([]byte, fsm.MaxKeyringBytes+1) }),
 		"no keyring":         commits(func(c *fsmpb.CommitShareSet) { c.Keyring = nil }),
 		"epochs":             commits(func(c *fsmpb.CommitShareSet) { c.Epochs = make([]*fsmpb.Epoch, fsm.MaxEpochs+1) }),
 		"epoch twice":        commits(func(c *fsmpb.CommitShareSet) { c.Epochs = append(c.Epochs, c.Epochs[0]) }),
@@ -378,7 +378,7 @@ func TestMalformed(t *testing.T) {
 		"new keyring":        encode(t, replace(1, "k", "", 2)),
 		"new epochs":         encode(t, edited(replace(1, "k", "l", 2), func(c *fsmpb.Command) { c.GetReplaceKeyring().Epochs[0].Id = nil })),
 		"reseal nothing":     encode(t, reseal()),
-		"reseal too much":    encode(t, reseal(slices.Repeat([]*fsmpb.ResealedVersion{resealed("a", a, 1, "x")}, fsm.MaxResealed+1)...)),
+		"reseal too much":    encode(t, reseal(slices.Repeat([]*fsmpb.ResealedVersion{resealed("a", a, 1, "x")}, fsm.MaxResealRecords+1)...)),
 		"reseal nameless":    encode(t, reseal(&fsmpb.ResealedVersion{Revision: a, Version: 1, Value: []byte("x")})),
 		"reseal no value":    encode(t, reseal(resealed("a", a, 1, ""))),
 		"reseal any":         encode(t, reseal(resealed("a", 0, 1, "x"))),
@@ -391,7 +391,7 @@ func TestMalformed(t *testing.T) {
 		"settings":           encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{MaxVersions: 1001})),
 		"window":             encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{WindowBytes: 1})),
 		"secret limit":       encode(t, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{SecretLimitBytes: 1 << 40})),
-		"quota name":         encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) { c.GetPutQuota().Name = make([]byte, fsm.MaxName+1) })),
+		"quota name":         encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) { c.GetPutQuota().Name = make([]byte, fsm.MaxNameBytes+1) })),
 		"no quota name":      encode(t, edited(putQuota("q", 0, 1, 1), func(c *fsmpb.Command) { c.GetPutQuota().Name = nil })),
 		"no quota":           encode(t, putQuota("q", 0, 0, 0)),
 		"restore id":         encode(t, edited(beginRestore(1, m.View()), func(c *fsmpb.Command) { c.GetBeginRestore().Id = make([]byte, 15) })),

@@ -15,50 +15,50 @@ import (
 // Bounds on the size of a command, and so on the records that it can leave in the state. Restore
 // checks the same bounds. They decide results, and so belong to the format level.
 const (
-	MaxVersions    = 1000                  // versions of one secret, and version numbers in one command
-	MaxName        = 4<<10 + 256           // bytes of an encrypted name
-	MaxKeyID       = 64                    // bytes of a key or epoch id
-	MaxCustom      = 64 << 10              // bytes of the encrypted custom metadata of a secret
-	MaxDeleteAfter = 100 * 365 * 24 * 3600 // seconds from a put to the deletion of its version
-	MaxPolicyBody  = 64 << 10              // bytes of an encrypted policy
-	MaxKeyring     = 1 << 20               // bytes of an encrypted keyring
-	MaxShares      = 255                   // in a share set
-	MaxPeer        = 255                   // bytes of the name of a peer, Keeper or file
-	MaxAnchors     = 1024                  // peers that have ever anchored
-	MaxEpochs      = 64                    // purposes in a keyring
-	MaxSecretValue = 16 << 20              // bytes; upper bound of the setting
-	MaxOperations  = 64                    // operations in one transaction
-	// maxChanged bounds the versions that one command changes: the versions that it names, and the
+	MaxVersions            = 1000                  // versions of one secret, and version numbers in one command
+	MaxNameBytes           = 4<<10 + 256           // bytes of an encrypted name
+	MaxKeyIDBytes          = 64                    // bytes of a key or epoch id
+	MaxCustomMetadataBytes = 64 << 10              // bytes of the encrypted custom metadata of a secret
+	MaxDeleteAfter         = 100 * 365 * 24 * 3600 // seconds from a put to the deletion of its version
+	MaxPolicyBody          = 64 << 10              // bytes of an encrypted policy
+	MaxKeyringBytes        = 1 << 20               // bytes of an encrypted keyring
+	MaxShares              = 255                   // in a share set
+	MaxPeerNameBytes       = 255                   // bytes of the name of a peer, Keeper or file
+	MaxAnchors             = 1024                  // peers that have ever anchored
+	MaxEpochs              = 64                    // purposes in a keyring
+	MaxSecretValue         = 16 << 20              // bytes; upper bound of the setting
+	MaxOperations          = 64                    // operations in one transaction
+	// maxChangedVersions bounds the versions that one command changes: the versions that it names, and the
 	// current version of each operation that names none.
-	maxChanged      = MaxVersions + MaxOperations
-	MaxResealed     = 1024    // values and policies in one Reseal
-	MaxWindow       = 1 << 22 // entries; upper bound of the setting
-	maxWindowBytes  = 1 << 30
-	minWindowBytes  = 64 << 10 // large enough for any single entry
-	maxSmallCommand = 256 << 10
+	maxChangedVersions = MaxVersions + MaxOperations
+	MaxResealRecords   = 1024    // values and policies in one Reseal
+	MaxWindowEntries   = 1 << 22 // entries; upper bound of the setting
+	maxWindowBytes     = 1 << 30
+	minWindowBytes     = 64 << 10 // large enough for any single entry
+	maxSmallCommand    = 256 << 10
 )
 
-// shape is what scan finds out about a command before anything is allocated for it.
-type shape struct {
-	level uint32
-	bad   string // reason why the command is invalid; empty if decode may go on
+// scanResult is what scan finds out about a command before anything is allocated for it.
+type scanResult struct {
+	level         uint32
+	invalidReason string // reason why the command is invalid; empty if decode may go on
 }
 
-// scan reads the top level of a command. It finds the level of any well-formed command, whatever
+// scanCommand reads the top level of a command. It finds the level of any well-formed command, whatever
 // else the command contains, because newer builds may add fields.
-func scan(b []byte) shape {
-	var s shape
+func scanCommand(b []byte) scanResult {
+	var s scanResult
 	var seen uint64
 	limit, ops, since := 0, 0, uint32(FirstLevel) // since: level that introduced the operation
 	for rest := b; len(rest) > 0; {
 		num, typ, n := protowire.ConsumeTag(rest)
 		if n < 0 {
-			return shape{bad: "not a command"}
+			return scanResult{invalidReason: "not a command"}
 		}
 		rest = rest[n:]
 		n = protowire.ConsumeFieldValue(num, typ, rest)
 		if n < 0 {
-			return shape{bad: "not a command"}
+			return scanResult{invalidReason: "not a command"}
 		}
 		if num == 1 && typ == protowire.VarintType {
 			v, _ := protowire.ConsumeVarint(rest)
@@ -70,9 +70,9 @@ func scan(b []byte) shape {
 		case num <= 2:
 			want = protowire.VarintType
 		case num <= 4:
-		case operationSince(num) > 0:
+		case levelOfOperation(num) > 0:
 			ops++
-			since = max(since, operationSince(num))
+			since = max(since, levelOfOperation(num))
 			var op []byte
 			if typ == protowire.BytesType {
 				op, _ = protowire.ConsumeBytes(b[len(b)-len(rest)-n:])
@@ -83,42 +83,42 @@ func scan(b []byte) shape {
 			case 17:
 				limit, bad = limit+MaxSecretValue, scanTransaction(op)
 			case 21, 26, 31:
-				limit += MaxKeyring
+				limit += MaxKeyringBytes
 			case 27:
 				limit, bad = limit+MaxSecretValue, scanReseal(op)
 			case 30:
 				limit, bad = limit+MaxSecretValue, scanChunk(op)
 			}
-			if s.bad == "" {
-				s.bad = bad
+			if s.invalidReason == "" {
+				s.invalidReason = bad
 			}
 		default:
-			s.bad = "unknown field"
+			s.invalidReason = "unknown field"
 			continue
 		}
 		if typ != want {
-			s.bad = "field of a wrong type"
+			s.invalidReason = "field of a wrong type"
 		} else if seen&(1<<num) != 0 {
-			s.bad = "field given twice"
+			s.invalidReason = "field given twice"
 		}
 		seen |= 1 << num
 	}
 	switch {
-	case s.bad != "":
+	case s.invalidReason != "":
 	case s.level == 0:
-		s.bad = "no format level"
+		s.invalidReason = "no format level"
 	case s.level < since:
-		s.bad = "unknown field"
+		s.invalidReason = "unknown field"
 	case ops != 1:
-		s.bad = "not one operation"
+		s.invalidReason = "not one operation"
 	case len(b) > limit:
-		s.bad = "command too long"
+		s.invalidReason = "command too long"
 	}
 	return s
 }
 
-// operationSince returns the level that introduced the operation with this field number, or 0.
-func operationSince(num protowire.Number) uint32 {
+// levelOfOperation returns the level that introduced the operation with this field number, or 0.
+func levelOfOperation(num protowire.Number) uint32 {
 	switch {
 	case num >= 16 && num <= 38:
 		return FirstLevel
@@ -170,7 +170,7 @@ func scanReseal(b []byte) string {
 		if n < 0 || num < 1 || num > 2 || typ != protowire.BytesType {
 			return "not a reseal"
 		}
-		if count == MaxResealed {
+		if count == MaxResealRecords {
 			return "too much resealed at once"
 		}
 		rest = rest[n:]
@@ -183,15 +183,15 @@ func scanReseal(b []byte) string {
 
 // decode decodes a command and checks everything that does not depend on the state. The second
 // return value is the reason why the command is invalid, or empty.
-func decode(b []byte, s shape) (*fsmpb.Command, string) {
-	if s.bad != "" {
-		return nil, s.bad
+func decode(b []byte, s scanResult) (*fsmpb.Command, string) {
+	if s.invalidReason != "" {
+		return nil, s.invalidReason
 	}
 	c := new(fsmpb.Command)
 	if err := proto.Unmarshal(b, c); err != nil {
 		return nil, "not decodable"
 	}
-	if unknown(c.WriteId) || unknown(c.Basis) {
+	if hasUnknownFields(c.WriteId) || hasUnknownFields(c.Basis) {
 		return nil, "unknown field"
 	}
 	if w := c.WriteId; w != nil {
@@ -202,15 +202,15 @@ func decode(b []byte, s shape) (*fsmpb.Command, string) {
 			return nil, "request fingerprint over 32 bytes"
 		}
 	}
-	if c.Basis != nil && len(c.Basis.DataEpoch) > MaxKeyID {
+	if c.Basis != nil && len(c.Basis.DataEpoch) > MaxKeyIDBytes {
 		return nil, "data epoch too long"
 	}
 	return c, checkOp(c)
 }
 
-// unknown reports whether a message has fields that no level has. Such messages are refused. If
+// hasUnknownFields reports whether a message has fields that no level has. Such messages are refused. If
 // this build ignored the fields, a newer build could read another meaning into the same command.
-func unknown[M interface {
+func hasUnknownFields[M interface {
 	comparable
 	ProtoReflect() protoreflect.Message
 }](m M) bool {
@@ -226,9 +226,9 @@ func checkOp(c *fsmpb.Command) string {
 		if n := len(op.PutPolicy.Body); n == 0 || n > MaxPolicyBody {
 			return "policy body empty or too long"
 		}
-		return checkToken(op.PutPolicy.Token, unknown(op.PutPolicy))
+		return checkToken(op.PutPolicy.Token, hasUnknownFields(op.PutPolicy))
 	case *fsmpb.Command_RaiseLevel:
-		if unknown(op.RaiseLevel) {
+		if hasUnknownFields(op.RaiseLevel) {
 			return "unknown field"
 		}
 		if op.RaiseLevel.Level != c.Level {
@@ -237,18 +237,18 @@ func checkOp(c *fsmpb.Command) string {
 		return ""
 	case *fsmpb.Command_PutQuota:
 		q := op.PutQuota
-		if unknown(q) {
+		if hasUnknownFields(q) {
 			return "unknown field"
 		}
 		return checkQuota(q.Token, q.Name, q.MaxBytes, q.MaxSecrets)
 	case *fsmpb.Command_DeleteQuota:
-		return checkToken(op.DeleteQuota.Token, unknown(op.DeleteQuota))
+		return checkToken(op.DeleteQuota.Token, hasUnknownFields(op.DeleteQuota))
 	case *fsmpb.Command_AssignQuota:
-		return checkAssign(op.AssignQuota)
+		return checkAssignQuota(op.AssignQuota)
 	case *fsmpb.Command_DeletePolicy:
-		return checkToken(op.DeletePolicy.Token, unknown(op.DeletePolicy))
+		return checkToken(op.DeletePolicy.Token, hasUnknownFields(op.DeletePolicy))
 	case *fsmpb.Command_Found:
-		if unknown(op.Found) {
+		if hasUnknownFields(op.Found) {
 			return "unknown field"
 		}
 		if !isID(op.Found.ClusterId) || op.Found.Incarnation == 0 {
@@ -257,13 +257,13 @@ func checkOp(c *fsmpb.Command) string {
 		_, bad := withDefaults(op.Found.Settings)
 		return bad
 	case *fsmpb.Command_PutSettings:
-		if unknown(op.PutSettings) {
+		if hasUnknownFields(op.PutSettings) {
 			return "unknown field"
 		}
 		_, bad := withDefaults(op.PutSettings.Settings)
 		return bad
 	case *fsmpb.Command_BeginShareSet:
-		if unknown(op.BeginShareSet) {
+		if hasUnknownFields(op.BeginShareSet) {
 			return "unknown field"
 		}
 		if n := len(op.BeginShareSet.Supersedes); n != 0 && n != 16 {
@@ -271,50 +271,50 @@ func checkOp(c *fsmpb.Command) string {
 		}
 		return checkShareSet(op.BeginShareSet.Set)
 	case *fsmpb.Command_CommitShareSet:
-		return checkCommit(op.CommitShareSet)
+		return checkCommitShareSet(op.CommitShareSet)
 	case *fsmpb.Command_AbandonShareSet:
-		if unknown(op.AbandonShareSet) {
+		if hasUnknownFields(op.AbandonShareSet) {
 			return "unknown field"
 		}
 		if !isID(op.AbandonShareSet.Id) {
 			return "share set id not 16 bytes"
 		}
 	case *fsmpb.Command_ReplaceKeyring:
-		return checkReplace(op.ReplaceKeyring)
+		return checkReplaceKeyring(op.ReplaceKeyring)
 	case *fsmpb.Command_Reseal:
 		return checkReseal(op.Reseal)
 	case *fsmpb.Command_RecordDrill:
-		if unknown(op.RecordDrill) {
+		if hasUnknownFields(op.RecordDrill) {
 			return "unknown field"
 		}
 		return checkDrill(op.RecordDrill.Drill)
 	case *fsmpb.Command_RefuseWrite:
-		if unknown(op.RefuseWrite) || c.WriteId == nil {
+		if hasUnknownFields(op.RefuseWrite) || c.WriteId == nil {
 			return "unknown field, or no write id"
 		}
 		return checkRefusal(op.RefuseWrite.Refusal)
 	case *fsmpb.Command_BeginRestore:
-		return checkBegin(op.BeginRestore)
+		return checkBeginRestore(op.BeginRestore)
 	case *fsmpb.Command_RestoreChunk:
 		return checkChunk(op.RestoreChunk)
 	case *fsmpb.Command_CommitRestore:
 		return checkCommitRestore(op.CommitRestore)
 	case *fsmpb.Command_AbandonRestore:
-		if unknown(op.AbandonRestore) {
+		if hasUnknownFields(op.AbandonRestore) {
 			return "unknown field"
 		}
 		if !isID(op.AbandonRestore.Id) {
 			return "id of a restore not 16 bytes"
 		}
 	case *fsmpb.Command_SetSeal:
-		if unknown(op.SetSeal) {
+		if hasUnknownFields(op.SetSeal) {
 			return "unknown field"
 		}
 		if n := len(op.SetSeal.Committed); n != 0 && n != 16 {
 			return "share set id not 16 bytes"
 		}
 	case *fsmpb.Command_RecordRecovery:
-		if unknown(op.RecordRecovery) {
+		if hasUnknownFields(op.RecordRecovery) {
 			return "unknown field"
 		}
 		if !isID(op.RecordRecovery.Committed) {
@@ -322,7 +322,7 @@ func checkOp(c *fsmpb.Command) string {
 		}
 	case *fsmpb.Command_AnchorAudit:
 		a := op.AnchorAudit
-		if unknown(a) {
+		if hasUnknownFields(a) {
 			return "unknown field"
 		}
 		return checkAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount)
@@ -333,7 +333,7 @@ func checkOp(c *fsmpb.Command) string {
 }
 
 func checkTransaction(t *fsmpb.Transaction) string {
-	if unknown(t) {
+	if hasUnknownFields(t) {
 		return "unknown field"
 	}
 	versions := 0
@@ -355,7 +355,7 @@ func checkTransaction(t *fsmpb.Transaction) string {
 }
 
 func checkOperation(o *fsmpb.Operation) string {
-	if bad := checkToken(o.Token, unknown(o)); bad != "" {
+	if bad := checkToken(o.Token, hasUnknownFields(o)); bad != "" {
 		return bad
 	}
 	if o.Kind != fsmpb.Operation_PUT && (len(o.Value) > 0 || o.Version != 0) {
@@ -368,7 +368,7 @@ func checkOperation(o *fsmpb.Operation) string {
 		return "settings of what is no configure"
 	}
 	if o.Kind == fsmpb.Operation_PUT || o.Kind == fsmpb.Operation_CONFIGURE {
-		return checkWritten(o)
+		return checkPutOrConfigure(o)
 	}
 	if len(o.PathKeyId)+len(o.Name) > 0 || o.Quota != 0 {
 		return "a name or a quota of what creates no secret"
@@ -389,14 +389,14 @@ func checkOperation(o *fsmpb.Operation) string {
 	return ""
 }
 
-// checkWritten checks an operation that can create a secret.
-func checkWritten(o *fsmpb.Operation) string {
+// checkPutOrConfigure checks an operation that can create a secret.
+func checkPutOrConfigure(o *fsmpb.Operation) string {
 	switch {
 	case len(o.Versions) > 0:
 		return "a put or configure of several versions"
-	case len(o.PathKeyId) > MaxKeyID:
+	case len(o.PathKeyId) > MaxKeyIDBytes:
 		return "path key id too long"
-	case len(o.Name) > MaxName:
+	case len(o.Name) > MaxNameBytes:
 		return "name too long"
 	case o.Kind == fsmpb.Operation_CONFIGURE:
 		return checkSecretSettings(o.MaxVersions, o.DeleteAfter, o.Custom)
@@ -416,7 +416,7 @@ func checkSecretSettings(maxVersions uint32, deleteAfter uint64, custom []byte) 
 		return "too many versions to keep"
 	case deleteAfter > MaxDeleteAfter:
 		return "versions are deleted too late"
-	case len(custom) > MaxCustom:
+	case len(custom) > MaxCustomMetadataBytes:
 		return "custom metadata too long"
 	}
 	return ""
@@ -434,9 +434,9 @@ func checkToken(token []byte, unknown bool) string {
 
 func checkAnchor(peer, file string, head []byte, count, first uint64) string {
 	switch {
-	case peer == "" || len(peer) > MaxPeer:
+	case peer == "" || len(peer) > MaxPeerNameBytes:
 		return "peer name empty or too long"
-	case len(file) > MaxPeer:
+	case len(file) > MaxPeerNameBytes:
 		return "file name too long"
 	case len(head) != 32:
 		return "audit head is not 32 bytes"
@@ -450,7 +450,7 @@ func checkShareSet(s *fsmpb.ShareSet) string {
 	switch {
 	case s == nil:
 		return "no share set"
-	case unknown(s):
+	case hasUnknownFields(s):
 		return "unknown field"
 	case !isID(s.Id):
 		return "share set id not 16 bytes"
@@ -465,52 +465,52 @@ func checkShareSet(s *fsmpb.ShareSet) string {
 		}
 	}
 	for _, k := range s.Keepers {
-		if len(k) > MaxPeer {
+		if len(k) > MaxPeerNameBytes {
 			return "keeper name too long"
 		}
 	}
 	return ""
 }
 
-func checkCommit(c *fsmpb.CommitShareSet) string {
+func checkCommitShareSet(c *fsmpb.CommitShareSet) string {
 	switch {
-	case unknown(c):
+	case hasUnknownFields(c):
 		return "unknown field"
 	case !isID(c.Id):
 		return "share set id not 16 bytes"
-	case len(c.Keyring) == 0 || len(c.Keyring) > MaxKeyring:
+	case len(c.Keyring) == 0 || len(c.Keyring) > MaxKeyringBytes:
 		return "keyring empty or too long"
 	}
 	return checkEpochs(c.Epochs)
 }
 
-func checkReplace(r *fsmpb.ReplaceKeyring) string {
+func checkReplaceKeyring(r *fsmpb.ReplaceKeyring) string {
 	switch {
-	case unknown(r):
+	case hasUnknownFields(r):
 		return "unknown field"
 	case !isID(r.Committed):
 		return "share set id not 16 bytes"
 	case len(r.Replaces) != 32:
 		return "hash of the keyring is not 32 bytes"
-	case len(r.Keyring) == 0 || len(r.Keyring) > MaxKeyring:
+	case len(r.Keyring) == 0 || len(r.Keyring) > MaxKeyringBytes:
 		return "keyring empty or too long"
 	}
 	return checkEpochs(r.Epochs)
 }
 
 func checkReseal(r *fsmpb.Reseal) string {
-	if unknown(r) {
+	if hasUnknownFields(r) {
 		return "unknown field"
 	}
 	for _, v := range r.Versions {
 		switch {
-		case unknown(v):
+		case hasUnknownFields(v):
 			return "unknown field"
 		case len(v.Token) != len(Token{}):
 			return "token is not 32 bytes"
 		case v.Revision == 0:
 			return "no revision"
-		case v.Version == 0 && len(v.Value) > MaxCustom:
+		case v.Version == 0 && len(v.Value) > MaxCustomMetadataBytes:
 			return "custom metadata too long"
 		case len(v.Value) == 0 || len(v.Value) > MaxSecretValue:
 			return "value empty or too long"
@@ -518,7 +518,7 @@ func checkReseal(r *fsmpb.Reseal) string {
 	}
 	for _, p := range r.Policies {
 		switch {
-		case unknown(p):
+		case hasUnknownFields(p):
 			return "unknown field"
 		case len(p.Token) != len(Token{}):
 			return "token is not 32 bytes"
@@ -536,10 +536,10 @@ func checkEpochs(epochs []*fsmpb.Epoch) string {
 		return "too many epochs"
 	}
 	for i, e := range epochs {
-		if unknown(e) {
+		if hasUnknownFields(e) {
 			return "unknown field"
 		}
-		if e.Purpose == "" || len(e.Purpose) > MaxKeyID || len(e.Id) == 0 || len(e.Id) > MaxKeyID {
+		if e.Purpose == "" || len(e.Purpose) > MaxKeyIDBytes || len(e.Id) == 0 || len(e.Id) > MaxKeyIDBytes {
 			return "epoch purpose or id empty or too long"
 		}
 		for _, f := range epochs[:i] {
@@ -557,7 +557,7 @@ func isID(b []byte) bool { return len(b) == 16 && [16]byte(b) != [16]byte{} }
 // withDefaults returns the settings with each zero number replaced by the default of the level. The
 // second return value is the reason why the settings are invalid, or empty.
 func withDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
-	if unknown(s) {
+	if hasUnknownFields(s) {
 		return nil, "unknown field"
 	}
 	or := func(n, d uint64) uint64 {
@@ -576,7 +576,7 @@ func withDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
 		WindowBytes:      or(s.GetWindowBytes(), 64<<20),
 		Archive:          s.GetArchive(),
 	}
-	if bad := checkCare(r.Archive); bad != "" {
+	if bad := checkArchiveSchedule(r.Archive); bad != "" {
 		return nil, bad
 	}
 	switch {
@@ -584,7 +584,7 @@ func withDefaults(s *fsmpb.Settings) (*fsmpb.Settings, string) {
 		return nil, "too many versions to keep"
 	case r.SecretLimitBytes > MaxSecretValue:
 		return nil, "limit of a secret too high"
-	case r.WindowEntries > MaxWindow || r.WindowBytes > maxWindowBytes || r.WindowBytes < minWindowBytes:
+	case r.WindowEntries > MaxWindowEntries || r.WindowBytes > maxWindowBytes || r.WindowBytes < minWindowBytes:
 		return nil, "write-id window too large or too small"
 	case r.StateLimitBytes > math.MaxInt64:
 		return nil, "limit of the state too high"

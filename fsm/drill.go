@@ -14,19 +14,19 @@ import (
 // Bounds of the records of drills and of the archive's settings. They decide results, and so belong
 // to the format level.
 const (
-	MaxDrills      = 16               // stored results
-	MaxDrillReason = 512              // bytes of the reason of a failure
-	MaxDrillObject = 256              // bytes of an object's name
-	MaxCareSeconds = 10 * 365 * 86400 // longest time between two snapshots or drills
-	MaxRetention   = 100_000          // snapshots of one kind
-	drillOverhead  = 256
+	MaxDrills          = 16               // stored results
+	MaxDrillReason     = 512              // bytes of the reason of a failure
+	MaxDrillObject     = 256              // bytes of an object's name
+	MaxScheduleSeconds = 10 * 365 * 86400 // longest time between two snapshots or drills
+	MaxRetention       = 100_000          // snapshots of one kind
+	drillOverhead      = 256
 )
 
 // recordDrill appends a result and drops the oldest if there are too many. It never drops the
 // newest success: retention depends on it, and operators need its age.
 func (a *applier) recordDrill(d *fsmpb.Drill, now int64) *fsmpb.Result {
 	if slices.ContainsFunc(a.drills, func(old *fsmpb.Drill) bool { return string(old.Id) == string(d.Id) }) {
-		return refuse(fsmpb.Code_CONFLICT, "this drill is on record already")
+		return failure(fsmpb.Code_CONFLICT, "this drill is on record already")
 	}
 	n := proto.Clone(d).(*fsmpb.Drill)
 	n.Index, n.Time = a.index, now
@@ -62,11 +62,11 @@ func checkDrill(d *fsmpb.Drill) string {
 	switch {
 	case d == nil:
 		return "no drill"
-	case unknown(d):
+	case hasUnknownFields(d):
 		return "unknown field"
 	case !isID(d.Id):
 		return "id of a drill is not 16 bytes"
-	case d.Peer == "" || len(d.Peer) > MaxPeer:
+	case d.Peer == "" || len(d.Peer) > MaxPeerNameBytes:
 		return "peer name empty or too long"
 	case len(d.Reason) > MaxDrillReason || len(d.Object) > MaxDrillObject:
 		return "reason or object of a drill too long"
@@ -100,11 +100,11 @@ func checkDrills(h *fsmpb.SnapshotHeader) string {
 	return ""
 }
 
-func checkCare(c *fsmpb.ArchiveCare) string {
+func checkArchiveSchedule(c *fsmpb.ArchiveCare) string {
 	switch {
-	case unknown(c):
+	case hasUnknownFields(c):
 		return "unknown field"
-	case c.GetSnapshotSeconds() > MaxCareSeconds || c.GetDrillSeconds() > MaxCareSeconds:
+	case c.GetSnapshotSeconds() > MaxScheduleSeconds || c.GetDrillSeconds() > MaxScheduleSeconds:
 		return "time between snapshots or drills too long"
 	case max(c.GetHourly(), c.GetDaily(), c.GetWeekly(), c.GetMonthly(), c.GetMinimum()) > MaxRetention:
 		return "too many snapshots to keep"
@@ -120,38 +120,38 @@ func drillsSize(list []*fsmpb.Drill) (size uint64) {
 }
 
 // drills hashes all drills. The hash of an empty list is zero.
-func (h *hasher) drills(list []*fsmpb.Drill) (none sum) {
+func (h *hasher) drills(list []*fsmpb.Drill) (none setHash) {
 	if len(list) == 0 {
 		return none
 	}
 	h.begin(kindDrills)
-	h.num(uint64(len(list)))
+	h.writeUint(uint64(len(list)))
 	for _, d := range list {
-		h.raw(d.Id)
-		h.str(d.Peer)
-		h.str(d.Reason)
-		h.str(d.Object)
-		h.num(d.Incarnation)
-		h.num(d.Snapshot)
-		h.num(d.Last)
-		h.raw(d.DataHash)
-		h.num(d.Secrets)
-		h.num(d.Versions)
-		h.num(d.Policies)
-		h.num(d.Entries)
-		h.num(d.Milliseconds)
-		h.num(d.Index)
-		h.num(uint64(d.Time))
+		h.writeBytes(d.Id)
+		h.writeString(d.Peer)
+		h.writeString(d.Reason)
+		h.writeString(d.Object)
+		h.writeUint(d.Incarnation)
+		h.writeUint(d.Snapshot)
+		h.writeUint(d.Last)
+		h.writeBytes(d.DataHash)
+		h.writeUint(d.Secrets)
+		h.writeUint(d.Versions)
+		h.writeUint(d.Policies)
+		h.writeUint(d.Entries)
+		h.writeUint(d.Milliseconds)
+		h.writeUint(d.Index)
+		h.writeUint(uint64(d.Time))
 	}
 	return h.end()
 }
 
-// care adds the archive's settings to the hash of the settings.
-func (h *hasher) care(c *fsmpb.ArchiveCare) {
-	h.num(c.SnapshotSeconds)
-	h.flag(c.DrillSeconds != nil)
-	h.num(c.GetDrillSeconds())
+// archiveSchedule adds the archive's settings to the hash of the settings.
+func (h *hasher) archiveSchedule(c *fsmpb.ArchiveCare) {
+	h.writeUint(c.SnapshotSeconds)
+	h.writeBool(c.DrillSeconds != nil)
+	h.writeUint(c.GetDrillSeconds())
 	for _, n := range []uint32{c.Hourly, c.Daily, c.Weekly, c.Monthly, c.Minimum} {
-		h.num(uint64(n))
+		h.writeUint(uint64(n))
 	}
 }

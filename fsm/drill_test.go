@@ -103,7 +103,7 @@ func TestDrillsAreChecked(t *testing.T) {
 			t.Errorf("%s: %v", name, r)
 		}
 	}
-	for _, care := range []*fsmpb.ArchiveCare{{SnapshotSeconds: fsm.MaxCareSeconds + 1}, {DrillSeconds: proto.Uint64(fsm.MaxCareSeconds + 1)}, {Weekly: fsm.MaxRetention + 1}} {
+	for _, care := range []*fsmpb.ArchiveCare{{SnapshotSeconds: fsm.MaxScheduleSeconds + 1}, {DrillSeconds: proto.Uint64(fsm.MaxScheduleSeconds + 1)}, {Weekly: fsm.MaxRetention + 1}} {
 		want(t, do(t, m, putSettings(m.View().SettingsRevision(), &fsmpb.Settings{Archive: care})), fsmpb.Code_INVALID)
 	}
 	if d, a := m.View().Hashes(); d != data || a != all {

@@ -147,7 +147,7 @@ func (s *survey) scalar(name string, f protoreflect.FieldDescriptor, was protore
 		over(uint64(len(v)), 513, func(n uint64) any { return string(sized([]byte(v), n)) })
 	case []byte:
 		large := map[protoreflect.Name]uint64{"keyring": 1 << 20, "body": 64 << 10, "custom": 64 << 10}
-		over(uint64(len(v)), cmp.Or(large[f.Name()], fsm.MaxName)+1, func(n uint64) any { return sized(v, n) })
+		over(uint64(len(v)), cmp.Or(large[f.Name()], fsm.MaxNameBytes)+1, func(n uint64) any { return sized(v, n) })
 		also("zeros", make([]byte, len(v)))
 	}
 	s.note(name, answers...)
@@ -290,7 +290,7 @@ func TestFieldsOfCommands(t *testing.T) {
 	failed := drill(1, "")
 	failed.GetRecordDrill().Drill.Reason = "why"
 	op("failed drill", failed)
-	op("refuse", with(1, 1, refusal("conflict")))
+	op("refuse", with(1, 1, failedPlan("conflict")))
 	from := after(t, a, put("a", 2, 2, "y"), p).View()
 	begun, chunk := beginRestore(1, from), chunks(1, from, 1<<20)[0]
 	finish := commitRestore(1, from, after(t, begin(1, nil), commit(1)))
@@ -308,7 +308,7 @@ func restoring(t tester, b []byte) string {
 	switch {
 	case err == nil:
 		return "ok"
-	case errors.As(err, new(*fsm.ErrUnknownLevel)):
+	case errors.As(err, new(*fsm.UnknownLevelError)):
 		return "newer"
 	case !errors.Is(err, fsm.ErrCorruptSnapshot):
 		t.Fatal(err)
@@ -352,7 +352,7 @@ func TestFieldsOfSnapshots(t *testing.T) {
 	try("policy", after(t, putPolicy("p", 0, "x"), putPolicy("q", 0, "x")), -2)
 	try("anchor", after(t, anchor("n", 5), anchor("n2", 5)), -2)
 	try("result", after(t, a, with(0, 1, setSeal(false, 0)), with(2, 1, del("a", 2))), -2)
-	try("refusal", after(t, with(1, 1, refusal("a")), with(2, 1, refusal("b"))), -2)
+	try("refusal", after(t, with(1, 1, failedPlan("a")), with(2, 1, failedPlan("b"))), -2)
 	try("area", after(t, beginRestore(1, empty)), -2)
 	try("trailer", after(t), -1)
 	s.expect(t, snapshotRules)

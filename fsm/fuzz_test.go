@@ -31,7 +31,7 @@ func FuzzApply(f *testing.F) {
 		abandon(2), commitFor(2, 9), drill(8, "why"), drill(7, ""), putSettings(twin.View().SettingsRevision(), &fsmpb.Settings{Archive: &fsmpb.ArchiveCare{DrillSeconds: new(uint64), Daily: 7}})} {
 		f.Add(encode(f, c))
 	}
-	for _, c := range []*fsmpb.Command{with(1, 2, refusal("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"), recovery(1), raise(2),
+	for _, c := range []*fsmpb.Command{with(1, 2, failedPlan("conflict")), putQuota("q", 0, 100, 2), deleteQuota("q"), assignQuota(0, "a"), recovery(1), raise(2),
 		configure("a", a, &fsmpb.Operation{MaxVersions: 1, DeleteAfter: 1, Custom: []byte("x")})} {
 		f.Add(encode(f, c))
 	}
@@ -93,7 +93,7 @@ func FuzzRestore(f *testing.F) {
 	f.Add(snapshot(f, fsm.New(fsm.Options{}).View()))
 	f.Add(snapshot(f, founded(f, nil).View()))
 	f.Add(snapshot(f, full(f).View()))
-	f.Add(snapshot(f, staging(f).View()))
+	f.Add(snapshot(f, stagedRestore(f).View()))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		tryRestore(t, b)
 		if fitting, ok := refit(b); ok {
@@ -143,7 +143,7 @@ func refit(b []byte) (out []byte, ok bool) {
 
 // FuzzRestoreRecord replaces one record of a valid snapshot by a random one.
 func FuzzRestoreRecord(f *testing.F) {
-	good := snapshot(f, staging(f).View())
+	good := snapshot(f, stagedRestore(f).View())
 	recs := records(f, good)
 	for i, r := range recs {
 		raw, err := proto.Marshal(r)

@@ -159,7 +159,7 @@ func story(t *testing.T) [][]step {
 	operation(expiring).Expires = 99000
 	return append(list, one("begin a third", beginRestore(3, from)), one("abandon the second", abandonRestore(2)), one("abandon the third", abandonRestore(3)),
 		one("begin the second again", beginRestore(2, from)), one("its first chunk", other[0]), one("its second", other[1]),
-		one("a refusal of what was made", with(5, 35, refusal("not_found"))), one("a refusal", with(6, 60, refusal("conflict"))), one("an attempt of it that comes late", with(6, 60, putPolicy("w", 0, "w"))),
+		one("a refusal of what was made", with(5, 35, failedPlan("not_found"))), one("a refusal", with(6, 60, failedPlan("conflict"))), one("an attempt of it that comes late", with(6, 60, putPolicy("w", 0, "w"))),
 		one("settings of a secret that has no value", at(20000, configure("set", 0, &fsmpb.Operation{MaxVersions: 7, CasRequired: true, DeleteAfter: 3600, Custom: []byte("sealed metadata")}))),
 		one("a value that expires", at(21000, expiring)),
 		one("a quota", putQuota("tenant", 0, 0, 1)), one("secrets that were there", assignQuota(32, "new")), one("one secret too many", in(32, put("more", 0, 1, "x"))),
@@ -278,7 +278,7 @@ func TestLevels(t *testing.T) {
 	want(t, do(t, m, level(newer, putPolicy("a", 0, "x"))), fsmpb.Code_OK)
 
 	present := founded(t, nil)
-	var unknown *fsm.ErrUnknownLevel
+	var unknown *fsm.UnknownLevelError
 	if _, err := present.Apply(present.View().Index()+1, 1, [][]byte{encode(t, raise(newer))}); !errors.As(err, &unknown) || unknown.Known != fsm.Level {
 		t.Error(err)
 	}

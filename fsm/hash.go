@@ -8,13 +8,13 @@ import (
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 )
 
-// sum is a 256-bit number: the sum modulo 2^256 of the SHA-256 hashes of a multiset of records.
+// setHash is a 256-bit number: the sum modulo 2^256 of the SHA-256 hashes of a multiset of records.
 // Adding or removing a record is one addition or subtraction, and the order of changes leaves no
 // trace. Sums detect divergence, not forgery, because an adversary who chooses records can make two
 // multisets collide with less work than SHA-256 promises. Forged commands are stopped before Apply.
-type sum [4]uint64 // least significant first
+type setHash [4]uint64 // least significant first
 
-func (s sum) plus(t sum) (r sum) {
+func (s setHash) plus(t setHash) (r setHash) {
 	var c uint64
 	for i := range s {
 		r[i], c = bits.Add64(s[i], t[i], c)
@@ -22,7 +22,7 @@ func (s sum) plus(t sum) (r sum) {
 	return r
 }
 
-func (s sum) minus(t sum) (r sum) {
+func (s setHash) minus(t setHash) (r setHash) {
 	var b uint64
 	for i := range s {
 		r[i], b = bits.Sub64(s[i], t[i], b)
@@ -31,25 +31,25 @@ func (s sum) minus(t sum) (r sum) {
 }
 
 // bytes returns the number big-endian.
-func (s sum) bytes() (b [32]byte) {
+func (s setHash) bytes() (b [32]byte) {
 	for i, w := range s {
 		binary.BigEndian.PutUint64(b[24-8*i:], w)
 	}
 	return b
 }
 
-func sumOf(b [32]byte) (s sum) {
+func setHashFromBytes(b [32]byte) (s setHash) {
 	for i := range s {
 		s[i] = binary.BigEndian.Uint64(b[24-8*i:])
 	}
 	return s
 }
 
-// sums are the parts of the state hashes. Data, anchors and window change with each record. Seal,
+// stateHashes are the parts of the state hashes. Data, anchors and window change with each record. Seal,
 // settings, drills, quotas and staging are computed again after each change.
-type sums struct{ data, anchors, window, seal, settings, drills, quotas, staging sum }
+type stateHashes struct{ data, anchors, window, seal, settings, drills, quotas, staging setHash }
 
-func (s *sums) all(counters sum) sum {
+func (s *stateHashes) total(counters setHash) setHash {
 	return s.data.plus(s.anchors).plus(s.window).plus(s.seal).plus(s.settings).plus(s.drills).plus(s.quotas).plus(s.staging).plus(counters)
 }
 
@@ -86,182 +86,182 @@ func (h *hasher) begin(kind byte) {
 	h.buf = append(h.buf[:0], kind)
 }
 
-func (h *hasher) num(n uint64) { h.buf = binary.BigEndian.AppendUint64(h.buf, n) }
+func (h *hasher) writeUint(n uint64) { h.buf = binary.BigEndian.AppendUint64(h.buf, n) }
 
-func (h *hasher) flag(f bool) {
+func (h *hasher) writeBool(f bool) {
 	if f {
-		h.num(1)
+		h.writeUint(1)
 	} else {
-		h.num(0)
+		h.writeUint(0)
 	}
 }
 
-func (h *hasher) raw(b []byte) {
-	h.num(uint64(len(b)))
+func (h *hasher) writeBytes(b []byte) {
+	h.writeUint(uint64(len(b)))
 	h.buf = append(h.buf, b...)
 }
 
-func (h *hasher) str(s string) {
-	h.num(uint64(len(s)))
+func (h *hasher) writeString(s string) {
+	h.writeUint(uint64(len(s)))
 	h.buf = append(h.buf, s...)
 }
 
-func (h *hasher) end() sum { return sumOf(sha256.Sum256(h.buf)) }
+func (h *hasher) end() setHash { return setHashFromBytes(sha256.Sum256(h.buf)) }
 
 // secret hashes a secret without its versions.
-func (h *hasher) secret(s *fsmpb.Secret) sum {
+func (h *hasher) secret(s *fsmpb.Secret) setHash {
 	h.begin(kindSecret)
-	h.raw(s.Token)
-	h.raw(s.PathKeyId)
-	h.raw(s.Name)
-	h.num(s.Revision)
-	h.num(s.Current)
-	h.num(s.Oldest)
-	h.num(uint64(s.MaxVersions))
-	h.num(uint64(s.Created))
-	h.num(uint64(s.Updated))
-	h.flag(s.CasRequired)
-	h.num(s.DeleteAfter)
-	h.raw(s.Custom)
-	h.num(uint64(len(s.Versions)))
-	h.num(s.Quota)
+	h.writeBytes(s.Token)
+	h.writeBytes(s.PathKeyId)
+	h.writeBytes(s.Name)
+	h.writeUint(s.Revision)
+	h.writeUint(s.Current)
+	h.writeUint(s.Oldest)
+	h.writeUint(uint64(s.MaxVersions))
+	h.writeUint(uint64(s.Created))
+	h.writeUint(uint64(s.Updated))
+	h.writeBool(s.CasRequired)
+	h.writeUint(s.DeleteAfter)
+	h.writeBytes(s.Custom)
+	h.writeUint(uint64(len(s.Versions)))
+	h.writeUint(s.Quota)
 	return h.end()
 }
 
 // version hashes one version of a secret, with the digest of its value in place of the value. So a
 // change that keeps the value costs the same for values of any size.
-func (h *hasher) version(t Token, v *fsmpb.Version, value digest) sum {
+func (h *hasher) version(t Token, v *fsmpb.Version, value digest) setHash {
 	h.begin(kindVersion)
-	h.raw(t[:])
-	h.num(v.Version)
-	h.num(uint64(v.Created))
-	h.num(uint64(v.Deleted))
-	h.num(uint64(v.Expires))
-	h.flag(v.Destroyed)
-	h.raw(value[:])
+	h.writeBytes(t[:])
+	h.writeUint(v.Version)
+	h.writeUint(uint64(v.Created))
+	h.writeUint(uint64(v.Deleted))
+	h.writeUint(uint64(v.Expires))
+	h.writeBool(v.Destroyed)
+	h.writeBytes(value[:])
 	return h.end()
 }
 
-func (h *hasher) policy(p *fsmpb.Policy) sum {
+func (h *hasher) policy(p *fsmpb.Policy) setHash {
 	h.begin(kindPolicy)
-	h.raw(p.Token)
-	h.num(p.Revision)
-	h.num(uint64(p.Created))
-	h.num(uint64(p.Updated))
-	h.raw(p.Body)
-	h.num(uint64(p.Steps))
+	h.writeBytes(p.Token)
+	h.writeUint(p.Revision)
+	h.writeUint(uint64(p.Created))
+	h.writeUint(uint64(p.Updated))
+	h.writeBytes(p.Body)
+	h.writeUint(uint64(p.Steps))
 	return h.end()
 }
 
-func (h *hasher) anchor(a *fsmpb.Anchor) sum {
+func (h *hasher) anchor(a *fsmpb.Anchor) setHash {
 	h.begin(kindAnchor)
-	h.str(a.Peer)
-	h.num(a.Count)
-	h.raw(a.Head)
-	h.str(a.File)
-	h.num(a.FirstCount)
-	h.num(a.Index)
-	h.num(uint64(a.Time))
+	h.writeString(a.Peer)
+	h.writeUint(a.Count)
+	h.writeBytes(a.Head)
+	h.writeString(a.File)
+	h.writeUint(a.FirstCount)
+	h.writeUint(a.Index)
+	h.writeUint(uint64(a.Time))
 	return h.end()
 }
 
-func (h *hasher) window(e *windowEntry) sum {
+func (h *hasher) window(e *windowEntry) setHash {
 	h.begin(kindWindow)
-	h.raw(e.id[:])
-	h.num(e.index)
-	h.raw(e.requestBytes())
-	h.num(e.applied)
-	h.num(e.revision)
-	h.num(uint64(len(e.operations)))
+	h.writeBytes(e.id[:])
+	h.writeUint(e.index)
+	h.writeBytes(e.requestBytes())
+	h.writeUint(e.applied)
+	h.writeUint(e.revision)
+	h.writeUint(uint64(len(e.operations)))
 	for _, n := range e.operations {
-		h.num(n)
+		h.writeUint(n)
 	}
 	if r := e.refusal; r != nil {
-		h.str(r.Code)
-		h.num(r.Current)
-		h.num(uint64(r.Operation))
+		h.writeString(r.Code)
+		h.writeUint(r.Current)
+		h.writeUint(uint64(r.Operation))
 	}
 	return h.end()
 }
 
-func (h *hasher) seal(s *fsmpb.SealState) sum {
+func (h *hasher) seal(s *fsmpb.SealState) setHash {
 	h.begin(kindSeal)
-	h.flag(s.Sealed)
-	h.num(s.Generation)
+	h.writeBool(s.Sealed)
+	h.writeUint(s.Generation)
 	for _, set := range []*fsmpb.ShareSet{s.Committed, s.Pending} {
-		h.flag(set != nil)
-		h.raw(set.GetId())
-		h.num(uint64(set.GetShares()))
-		h.num(uint64(set.GetThreshold()))
-		h.num(uint64(len(set.GetFingerprints())))
+		h.writeBool(set != nil)
+		h.writeBytes(set.GetId())
+		h.writeUint(uint64(set.GetShares()))
+		h.writeUint(uint64(set.GetThreshold()))
+		h.writeUint(uint64(len(set.GetFingerprints())))
 		for _, f := range set.GetFingerprints() {
-			h.raw(f)
+			h.writeBytes(f)
 		}
-		h.num(uint64(len(set.GetKeepers())))
+		h.writeUint(uint64(len(set.GetKeepers())))
 		for _, k := range set.GetKeepers() {
-			h.str(k)
+			h.writeString(k)
 		}
 	}
-	h.raw(s.Keyring)
-	h.num(uint64(len(s.Epochs)))
+	h.writeBytes(s.Keyring)
+	h.writeUint(uint64(len(s.Epochs)))
 	for _, e := range s.Epochs {
-		h.str(e.Purpose)
-		h.raw(e.Id)
+		h.writeString(e.Purpose)
+		h.writeBytes(e.Id)
 	}
-	h.num(s.RecoveryIndex)
-	h.num(uint64(s.RecoveryTime))
+	h.writeUint(s.RecoveryIndex)
+	h.writeUint(uint64(s.RecoveryTime))
 	return h.end()
 }
 
-func (h *hasher) settings(s *fsmpb.Settings) sum {
+func (h *hasher) settings(s *fsmpb.Settings) setHash {
 	h.begin(kindSettings)
-	h.num(uint64(s.MaxVersions))
-	h.num(s.StateLimitBytes)
-	h.num(s.SecretLimitBytes)
-	h.flag(s.WireRecovery)
-	h.flag(s.IndexReads)
-	h.num(s.WindowEntries)
-	h.num(s.WindowBytes)
+	h.writeUint(uint64(s.MaxVersions))
+	h.writeUint(s.StateLimitBytes)
+	h.writeUint(s.SecretLimitBytes)
+	h.writeBool(s.WireRecovery)
+	h.writeBool(s.IndexReads)
+	h.writeUint(s.WindowEntries)
+	h.writeUint(s.WindowBytes)
 	if s.Archive != nil {
-		h.care(s.Archive)
+		h.archiveSchedule(s.Archive)
 	}
 	return h.end()
 }
 
-func (h *hasher) counters(s *scalars) sum {
+func (h *hasher) counters(s *stateHeader) setHash {
 	h.begin(kindCounters)
-	h.raw(s.clusterID)
-	h.num(s.incarnation)
-	h.num(s.settingsRevision)
-	h.num(s.revision)
-	h.num(s.policyRevision)
-	h.num(s.quotaRevision)
-	h.num(s.windowFloor)
-	h.num(s.refusalFloor)
-	h.num(uint64(s.level))
+	h.writeBytes(s.clusterID)
+	h.writeUint(s.incarnation)
+	h.writeUint(s.settingsRevision)
+	h.writeUint(s.revision)
+	h.writeUint(s.policyRevision)
+	h.writeUint(s.quotaRevision)
+	h.writeUint(s.windowFloor)
+	h.writeUint(s.refusalFloor)
+	h.writeUint(uint64(s.level))
 	if r := s.restored; r != nil {
-		h.raw(r.Id)
-		h.raw(r.Request)
-		h.num(r.Index)
+		h.writeBytes(r.Id)
+		h.writeBytes(r.Request)
+		h.writeUint(r.Index)
 	}
 	return h.end()
 }
 
 // staging hashes the staging area, with the data hash in place of its records.
-func (h *hasher) staging(s *fsmpb.StagingArea) sum {
+func (h *hasher) staging(s *fsmpb.StagingArea) setHash {
 	h.begin(kindStaging)
-	h.raw(s.Begun.Id)
-	h.raw(s.Begun.Request)
-	h.raw(s.Begun.DataHash)
-	h.num(s.Begun.Secrets)
-	h.num(s.Begun.Versions)
-	h.num(s.Begun.Policies)
-	h.num(s.Begun.Revision)
-	h.num(s.Next)
-	h.flag(s.Partial)
-	h.num(s.Secrets)
-	h.num(s.Versions)
-	h.num(s.Policies)
-	h.raw(s.DataHash)
+	h.writeBytes(s.Begun.Id)
+	h.writeBytes(s.Begun.Request)
+	h.writeBytes(s.Begun.DataHash)
+	h.writeUint(s.Begun.Secrets)
+	h.writeUint(s.Begun.Versions)
+	h.writeUint(s.Begun.Policies)
+	h.writeUint(s.Begun.Revision)
+	h.writeUint(s.Next)
+	h.writeBool(s.Partial)
+	h.writeUint(s.Secrets)
+	h.writeUint(s.Versions)
+	h.writeUint(s.Policies)
+	h.writeBytes(s.DataHash)
 	return h.end()
 }

@@ -6,19 +6,19 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestSumsForgetOrder checks the basis of the state hashes: adding and removing records in any
+// TestStateHashIgnoresOrder checks the basis of the state hashes: adding and removing records in any
 // order gives the sum of the remaining ones.
-func TestSumsForgetOrder(t *testing.T) {
+func TestStateHashIgnoresOrder(t *testing.T) {
 	t.Parallel()
-	number := rapid.Custom(func(t *rapid.T) sum {
+	number := rapid.Custom(func(t *rapid.T) setHash {
 		// Extreme limbs make carries propagate.
 		limb := rapid.OneOf(rapid.Uint64(), rapid.SampledFrom([]uint64{0, 1, 1<<64 - 1}))
-		return sum{limb.Draw(t, "0"), limb.Draw(t, "1"), limb.Draw(t, "2"), limb.Draw(t, "3")}
+		return setHash{limb.Draw(t, "0"), limb.Draw(t, "1"), limb.Draw(t, "2"), limb.Draw(t, "3")}
 	})
 	rapid.Check(t, func(t *rapid.T) {
 		kept := rapid.SliceOfN(number, 0, 6).Draw(t, "kept")
 		gone := rapid.SliceOfN(number, 0, 6).Draw(t, "gone")
-		var straight, detour sum
+		var straight, detour setHash
 		for _, k := range kept {
 			straight = straight.plus(k)
 		}
@@ -34,7 +34,7 @@ func TestSumsForgetOrder(t *testing.T) {
 		if straight != detour {
 			t.Fatalf("%x, %x", straight.bytes(), detour.bytes())
 		}
-		if sumOf(straight.bytes()) != straight {
+		if setHashFromBytes(straight.bytes()) != straight {
 			t.Fatal("bytes do not give the sum back")
 		}
 	})

@@ -104,8 +104,8 @@ func TestSlowLargestValue(t *testing.T) {
 	settings := &fsmpb.Settings{SecretLimitBytes: fsm.MaxSecretValue}
 	m := founded(t, settings)
 	c := put("large", 0, 1, strings.Repeat("x", fsm.MaxSecretValue))
-	operation(c).Name = bytes.Repeat([]byte("n"), fsm.MaxName)
-	operation(c).PathKeyId = bytes.Repeat([]byte("k"), fsm.MaxKeyID)
+	operation(c).Name = bytes.Repeat([]byte("n"), fsm.MaxNameBytes)
+	operation(c).PathKeyId = bytes.Repeat([]byte("k"), fsm.MaxKeyIDBytes)
 	want(t, do(t, m, c), fsmpb.Code_OK)
 	from := readBack(t, m)
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
@@ -122,7 +122,7 @@ func (n near) bytes(limit int) []byte { return bytes.Repeat([]byte("b"), n(limit
 
 func (n near) epochs() (list []*fsmpb.Epoch) {
 	for i := range n(fsm.MaxEpochs) {
-		list = append(list, &fsmpb.Epoch{Purpose: fmt.Sprint("purpose ", i), Id: bytes.Repeat([]byte("i"), fsm.MaxKeyID)})
+		list = append(list, &fsmpb.Epoch{Purpose: fmt.Sprint("purpose ", i), Id: bytes.Repeat([]byte("i"), fsm.MaxKeyIDBytes)})
 	}
 	return list
 }
@@ -132,12 +132,12 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"put": func(n near, m *fsm.Machine) *fsmpb.Command {
 		c := put(fmt.Sprint("new at ", m.View().Index()), 0, 1, "x")
 		p := operation(c)
-		p.Name, p.PathKeyId = n.bytes(fsm.MaxName), n.bytes(fsm.MaxKeyID)
+		p.Name, p.PathKeyId = n.bytes(fsm.MaxNameBytes), n.bytes(fsm.MaxKeyIDBytes)
 		return c
 	},
 	"configure": func(n near, m *fsm.Machine) *fsmpb.Command {
 		return configure("wide", secret(m, "wide").GetRevision(), &fsmpb.Operation{
-			MaxVersions: uint32(n(fsm.MaxVersions)), DeleteAfter: uint64(n(fsm.MaxDeleteAfter)), Custom: n.bytes(fsm.MaxCustom)})
+			MaxVersions: uint32(n(fsm.MaxVersions)), DeleteAfter: uint64(n(fsm.MaxDeleteAfter)), Custom: n.bytes(fsm.MaxCustomMetadataBytes)})
 	},
 	"put again": func(_ near, m *fsm.Machine) *fsmpb.Command {
 		s := secret(m, "wide")
@@ -186,13 +186,13 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"quota": func(n near, m *fsm.Machine) *fsmpb.Command {
 		c := putQuota(fmt.Sprint("new at ", m.View().Index()), m.View().QuotaRevision(), uint64(n(1<<62)), uint64(n(1<<62)))
-		c.GetPutQuota().Name = n.bytes(fsm.MaxName)
+		c.GetPutQuota().Name = n.bytes(fsm.MaxNameBytes)
 		return c
 	},
 	"settings": func(n near, m *fsm.Machine) *fsmpb.Command {
-		seconds := uint64(n(fsm.MaxCareSeconds))
+		seconds := uint64(n(fsm.MaxScheduleSeconds))
 		return putSettings(m.View().SettingsRevision(), &fsmpb.Settings{MaxVersions: uint32(n(fsm.MaxVersions)), StateLimitBytes: uint64(n(1<<63 - 2)),
-			SecretLimitBytes: uint64(n(fsm.MaxSecretValue)), WindowEntries: uint64(n(fsm.MaxWindow)), WindowBytes: uint64(n(1 << 30)),
+			SecretLimitBytes: uint64(n(fsm.MaxSecretValue)), WindowEntries: uint64(n(fsm.MaxWindowEntries)), WindowBytes: uint64(n(1 << 30)),
 			Archive: &fsmpb.ArchiveCare{SnapshotSeconds: seconds, DrillSeconds: &seconds, Hourly: uint32(n(fsm.MaxRetention))}})
 	},
 	"smallest window": func(n near, m *fsm.Machine) *fsmpb.Command {
@@ -201,12 +201,12 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"share set": func(n near, m *fsm.Machine) *fsmpb.Command {
 		if id := m.View().Seal().GetPending().GetId(); id != nil {
 			c := commit(id[0])
-			c.GetCommitShareSet().Keyring, c.GetCommitShareSet().Epochs = n.bytes(fsm.MaxKeyring), n.epochs()
+			c.GetCommitShareSet().Keyring, c.GetCommitShareSet().Epochs = n.bytes(fsm.MaxKeyringBytes), n.epochs()
 			return c
 		}
 		committed := m.View().Seal().GetCommitted().GetId()
 		c := begin(committed[0]+1, committed)
-		set, keeper := c.GetBeginShareSet().Set, string(n.bytes(fsm.MaxPeer))
+		set, keeper := c.GetBeginShareSet().Set, string(n.bytes(fsm.MaxPeerNameBytes))
 		set.Shares = uint32(n(fsm.MaxShares))
 		set.Threshold, set.Fingerprints, set.Keepers = set.Shares, nil, nil
 		for range set.Shares {
@@ -217,17 +217,17 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	"keyring": func(n near, m *fsm.Machine) *fsmpb.Command {
 		seal := m.View().Seal()
 		c := replace(seal.GetCommitted().GetId()[0], string(seal.Keyring), "", 0)
-		c.GetReplaceKeyring().Keyring, c.GetReplaceKeyring().Epochs = n.bytes(fsm.MaxKeyring), n.epochs()
+		c.GetReplaceKeyring().Keyring, c.GetReplaceKeyring().Epochs = n.bytes(fsm.MaxKeyringBytes), n.epochs()
 		return c
 	},
 	"anchor": func(n near, _ *fsm.Machine) *fsmpb.Command {
-		c := anchor(string(n.bytes(fsm.MaxPeer)), uint64(n(2)))
-		c.GetAnchorAudit().File = string(n.bytes(fsm.MaxPeer))
+		c := anchor(string(n.bytes(fsm.MaxPeerNameBytes)), uint64(n(2)))
+		c.GetAnchorAudit().File = string(n.bytes(fsm.MaxPeerNameBytes))
 		return c
 	},
 	"drill": func(n near, m *fsm.Machine) *fsmpb.Command {
 		c := drill(byte(m.View().Index()), string(n.bytes(fsm.MaxDrillReason)))
-		c.GetRecordDrill().Drill.Object, c.GetRecordDrill().Drill.Peer = string(n.bytes(fsm.MaxDrillObject)), string(n.bytes(fsm.MaxPeer))
+		c.GetRecordDrill().Drill.Object, c.GetRecordDrill().Drill.Peer = string(n.bytes(fsm.MaxDrillObject)), string(n.bytes(fsm.MaxPeerNameBytes))
 		return c
 	},
 	"recovery": func(_ near, m *fsm.Machine) *fsmpb.Command {
@@ -239,7 +239,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 	},
 	"reseal": func(n near, m *fsm.Machine) *fsmpb.Command {
 		var list []*fsmpb.ResealedVersion
-		for _, v := range numbers(n(fsm.MaxResealed)) {
+		for _, v := range numbers(n(fsm.MaxResealRecords)) {
 			list = append(list, resealed("wide", secret(m, "wide").GetRevision(), v, "z"))
 		}
 		return reseal(list...)
@@ -253,7 +253,7 @@ var extremes = map[string]func(near, *fsm.Machine) *fsmpb.Command{
 				Secrets: most, Versions: most, Policies: most, Revision: most}}}
 		}
 		versions := numbers(n(fsm.MaxVersions))
-		one := &fsmpb.Secret{Token: fmt.Appendf(nil, "%032d", s.Next), PathKeyId: n.bytes(fsm.MaxKeyID), Name: n.bytes(fsm.MaxName),
+		one := &fsmpb.Secret{Token: fmt.Appendf(nil, "%032d", s.Next), PathKeyId: n.bytes(fsm.MaxKeyIDBytes), Name: n.bytes(fsm.MaxNameBytes),
 			Revision: 1, Current: uint64(len(versions)), Oldest: 1, MaxVersions: fsm.MaxVersions}
 		for _, v := range versions {
 			one.Versions = append(one.Versions, &fsmpb.Version{Version: v, Value: []byte("x")})
@@ -329,15 +329,15 @@ func TestSlowWhatIsAppliedCanBeRestored(t *testing.T) {
 
 // Limits decide results. If one changed, peers of two releases would have different states, so another
 // one needs a new format level.
-func TestLimitsStay(t *testing.T) {
+func TestLimitsAreUnchanged(t *testing.T) {
 	t.Parallel()
 	for name, l := range map[string][2]uint64{
-		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxName, 4352}, "key id": {fsm.MaxKeyID, 64}, "custom metadata": {fsm.MaxCustom, 65536},
-		"delete after": {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536}, "keyring": {fsm.MaxKeyring, 1048576}, "shares": {fsm.MaxShares, 255},
-		"peer": {fsm.MaxPeer, 255}, "anchors": {fsm.MaxAnchors, 1024}, "epochs": {fsm.MaxEpochs, 64}, "value": {fsm.MaxSecretValue, 16777216},
-		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealed, 1024}, "window": {fsm.MaxWindow, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
-		"assigned": {fsm.MaxAssigned, 4096}, "staged": {fsm.MaxStaged, 8192}, "drills": {fsm.MaxDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512}, "drill object": {fsm.MaxDrillObject, 256},
-		"care seconds": {fsm.MaxCareSeconds, 315360000}, "retention": {fsm.MaxRetention, 100000},
+		"versions": {fsm.MaxVersions, 1000}, "name": {fsm.MaxNameBytes, 4352}, "key id": {fsm.MaxKeyIDBytes, 64}, "custom metadata": {fsm.MaxCustomMetadataBytes, 65536},
+		"delete after": {fsm.MaxDeleteAfter, 3153600000}, "policy": {fsm.MaxPolicyBody, 65536}, "keyring": {fsm.MaxKeyringBytes, 1048576}, "shares": {fsm.MaxShares, 255},
+		"peer": {fsm.MaxPeerNameBytes, 255}, "anchors": {fsm.MaxAnchors, 1024}, "epochs": {fsm.MaxEpochs, 64}, "value": {fsm.MaxSecretValue, 16777216},
+		"operations": {fsm.MaxOperations, 64}, "resealed": {fsm.MaxResealRecords, 1024}, "window": {fsm.MaxWindowEntries, 4194304}, "quotas": {fsm.MaxQuotas, 1024},
+		"assigned": {fsm.MaxAssignedSecrets, 4096}, "staged": {fsm.MaxChunkRecords, 8192}, "drills": {fsm.MaxDrills, 16}, "drill reason": {fsm.MaxDrillReason, 512}, "drill object": {fsm.MaxDrillObject, 256},
+		"care seconds": {fsm.MaxScheduleSeconds, 315360000}, "retention": {fsm.MaxRetention, 100000},
 	} {
 		if l[0] != l[1] {
 			t.Errorf("%s: %d, and was %d", name, l[0], l[1])

@@ -15,35 +15,35 @@ import (
 type loader struct {
 	secrets        tree[*secretRecord]
 	policies       tree[*policyRecord]
-	data           sum
+	data           setHash
 	size, versions uint64
 	revision       uint64 // upper bound of all revisions
 	policyRevision uint64 // upper bound of the revisions of policies
 
-	known known
-	hash  *hasher
-	open  *secretRecord // secret whose versions are being loaded
-	pb    *fsmpb.Secret // message that began the open secret
+	shared     sharedSecrets
+	hash       *hasher
+	openSecret *secretRecord // secret whose versions are being loaded
+	pb         *fsmpb.Secret // message that began the open secret
 }
 
-func newLoader(h *hasher, k known) loader {
-	return loader{secrets: newTree[*secretRecord](), policies: newTree[*policyRecord](), known: k, hash: h}
+func newLoader(h *hasher, k sharedSecrets) loader {
+	return loader{secrets: newTree[*secretRecord](), policies: newTree[*policyRecord](), shared: k, hash: h}
 }
 
-// copy returns a loader that continues from the current state of l. l stays as it is.
-func (l *loader) copy() loader {
+// clone returns a loader that continues from the current state of l. l stays as it is.
+func (l *loader) clone() loader {
 	c := *l
-	c.secrets, c.policies = l.secrets.freeze(), l.policies.freeze()
+	c.secrets, c.policies = l.secrets.snapshot(), l.policies.snapshot()
 	return c
 }
 
-// secret begins a secret; calls of version and closeSecret follow. If resumed is true, s continues
+// beginSecret begins a secret; calls of version and closeSecret follow. If resumed is true, s continues
 // the last secret, which was closed as partial.
-func (l *loader) secret(s *fsmpb.Secret, resumed bool) string {
+func (l *loader) beginSecret(s *fsmpb.Secret, resumed bool) string {
 	switch {
-	case unknown(s):
+	case hasUnknownFields(s):
 		return "unknown field in a secret"
-	case len(s.Token) != len(Token{}) || len(s.PathKeyId) > MaxKeyID || len(s.Name) == 0 || len(s.Name) > MaxName:
+	case len(s.Token) != len(Token{}) || len(s.PathKeyId) > MaxKeyIDBytes || len(s.Name) == 0 || len(s.Name) > MaxNameBytes:
 		return "bad token, key id or name in a secret"
 	case checkSecretSettings(s.MaxVersions, s.DeleteAfter, s.Custom) != "":
 		return "bad settings of a secret"
@@ -55,41 +55,41 @@ func (l *loader) secret(s *fsmpb.Secret, resumed bool) string {
 	last, ok := l.secrets.last()
 	l.pb = s
 	if resumed {
-		if !ok || !sameHead(s, &last.pb) {
+		if !ok || !hasSameMetadata(s, &last.pb) {
 			return "not the secret that was to go on"
 		}
-		l.open = last.next(len(last.pb.Versions) + 1)
+		l.openSecret = last.cloneWithoutVersions(len(last.pb.Versions) + 1)
 		for i, v := range last.pb.Versions {
-			l.open.addVersion(v, last.values[i])
+			l.openSecret.addVersion(v, last.valueDigests[i])
 		}
-		l.data = l.data.minus(last.head)
+		l.data = l.data.minus(last.metadataHash)
 		l.size -= last.size
 		return ""
 	}
 	if ok && bytes.Compare(last.token[:], s.Token) >= 0 {
 		return "secrets out of order"
 	}
-	l.open = newSecretRecord(s, max(1, len(s.Versions)))
+	l.openSecret = newSecretRecord(s, max(1, len(s.Versions)))
 	return ""
 }
 
-// sameHead reports whether two secrets are equal apart from their versions.
-func sameHead(a, b *fsmpb.Secret) bool {
-	return proto.Equal(headOf(a), headOf(b))
+// hasSameMetadata reports whether two secrets are equal apart from their versions.
+func hasSameMetadata(a, b *fsmpb.Secret) bool {
+	return proto.Equal(metadataOf(a), metadataOf(b))
 }
 
-// version adds the next version to the open secret.
-func (l *loader) version(v *fsmpb.Version) string {
-	if l.open == nil {
+// addVersion adds the next version to the open secret.
+func (l *loader) addVersion(v *fsmpb.Version) string {
+	if l.openSecret == nil {
 		return "a version without its secret"
 	}
-	n := len(l.open.pb.Versions)
+	n := len(l.openSecret.pb.Versions)
 	switch {
-	case unknown(v) || v.Version == 0:
+	case hasUnknownFields(v) || v.Version == 0:
 		return "bad version"
 	case n >= MaxVersions: // a lower limit of the secret drops none before the next put
 		return "too many versions"
-	case n > 0 && l.open.pb.Versions[n-1].Version != v.Version-1:
+	case n > 0 && l.openSecret.pb.Versions[n-1].Version != v.Version-1:
 		return "versions out of order"
 	case v.Expires < 0 || v.Expires != 0 && v.Deleted != 0:
 		return "a deleted version that expires"
@@ -100,8 +100,8 @@ func (l *loader) version(v *fsmpb.Version) string {
 	if !v.Destroyed {
 		value = sha256.Sum256(v.Value)
 	}
-	l.open.addVersion(v, value)
-	l.data = l.data.plus(l.hash.version(l.open.token, v, value))
+	l.openSecret.addVersion(v, value)
+	l.data = l.data.plus(l.hash.version(l.openSecret.token, v, value))
 	l.versions++
 	return ""
 }
@@ -109,12 +109,12 @@ func (l *loader) version(v *fsmpb.Version) string {
 // closeSecret completes the open secret, if any. A partial secret has more versions in the next
 // chunk. So its version numbers can only be checked after that chunk.
 func (l *loader) closeSecret(partial bool) string {
-	n := l.open
+	n := l.openSecret
 	if n == nil {
 		return ""
 	}
-	l.open = nil
-	n.live()
+	l.openSecret = nil
+	n.updateLiveRange()
 	if !partial && n.pb.Current != l.pb.Current {
 		return "versions and current version do not fit"
 	}
@@ -122,15 +122,15 @@ func (l *loader) closeSecret(partial bool) string {
 		return "versions and oldest version do not fit"
 	}
 	n.pb.Current, n.pb.Oldest = l.pb.Current, l.pb.Oldest
-	n.head = l.hash.secret(&n.pb)
-	l.data = l.data.plus(n.head)
+	n.metadataHash = l.hash.secret(&n.pb)
+	l.data = l.data.plus(n.metadataHash)
 	l.size += n.size
-	l.secrets.set(l.known.share(n))
+	l.secrets.set(l.shared.intern(n))
 	return ""
 }
 
-func (l *loader) policy(p *fsmpb.Policy) string {
-	if unknown(p) || len(p.Token) != len(Token{}) || len(p.Body) == 0 || len(p.Body) > MaxPolicyBody ||
+func (l *loader) addPolicy(p *fsmpb.Policy) string {
+	if hasUnknownFields(p) || len(p.Token) != len(Token{}) || len(p.Body) == 0 || len(p.Body) > MaxPolicyBody ||
 		p.Revision == 0 || p.Revision > l.policyRevision {
 		return "bad policy"
 	}

@@ -15,7 +15,7 @@ import (
 //
 // A cluster begins at the level of its Found command: the lowest that its first members know. When
 // all members know a newer level, a RaiseLevel command raises the cluster to it. Until then no
-// command may use a newer level: see LevelOf.
+// command may use a newer level: see RequiredLevel.
 //
 // FirstLevel is the level of the first release. Until that release, formats change in place.
 const (
@@ -23,27 +23,27 @@ const (
 	FirstLevel = 1
 )
 
-// ErrUnknownLevel reports an entry or a snapshot of a newer build. The peer must stop, because
+// UnknownLevelError reports an entry or a snapshot of a newer build. The peer must stop, because
 // skipping the entry would make the peers differ.
-type ErrUnknownLevel struct {
+type UnknownLevelError struct {
 	Index uint64 // index of the Raft entry or snapshot
 	Level uint32 // format level of the entry or snapshot
 	Known uint32 // newest level that this build knows
 }
 
-func (e *ErrUnknownLevel) Error() string {
+func (e *UnknownLevelError) Error() string {
 	return fmt.Sprintf("Raft index %d has format level %d, this build knows levels up to %d; run a newer build on this peer",
 		e.Index, e.Level, e.Known)
 }
 
-// ErrOutOfOrder reports that Apply was called with an index that is already part of the state. This
+// OutOfOrderError reports that Apply was called with an index that is already part of the state. This
 // is an error of the caller, which must stop.
-type ErrOutOfOrder struct {
+type OutOfOrderError struct {
 	Index   uint64 // index of the refused entry
 	Applied uint64 // index of the last applied entry
 }
 
-func (e *ErrOutOfOrder) Error() string {
+func (e *OutOfOrderError) Error() string {
 	return fmt.Sprintf("Raft index %d was given to the state machine after index %d; restart this peer", e.Index, e.Applied)
 }
 
@@ -53,9 +53,9 @@ type Options struct {
 	// Level, if set, replaces the newest format level that the machine knows. With it a test can
 	// act as a newer build.
 	Level uint32
-	// Beside, if set, is a similar state in this process. The machine shares equal secrets with it,
+	// ShareWith, if set, is a similar state in this process. The machine shares equal secrets with it,
 	// to save memory.
-	Beside *View
+	ShareWith *View
 }
 
 // Machine is the state machine. Apply and Restore belong to one goroutine;
@@ -67,22 +67,22 @@ type Machine struct {
 	mu        sync.Mutex
 	observers []*observer // the slice is replaced, never changed in place
 
-	knows  uint32 // newest format level that the machine knows
-	beside known  // secrets of Options.Beside
+	maxLevel uint32        // newest format level that the machine knows
+	shared   sharedSecrets // secrets of Options.ShareWith
 
 	// The goroutine of Apply and Restore owns the rest.
-	st      *state
+	state   *state
 	hash    hasher
-	changes changes
+	changes changeSet
 }
 
 // New returns an empty machine. The caller then applies a Found command or restores a snapshot.
 func New(o Options) *Machine {
-	m := &Machine{knows: max(o.Level, Level), st: newState(), hash: newHasher(), changes: newChanges()}
-	if o.Beside != nil {
-		m.beside = known{o.Beside.secrets}
+	m := &Machine{maxLevel: max(o.Level, Level), state: newState(), hash: newHasher(), changes: newChangeSet()}
+	if o.ShareWith != nil {
+		m.shared = sharedSecrets{o.ShareWith.secrets}
 	}
-	m.view.Store(m.st.publish(&m.hash))
+	m.view.Store(m.state.newView(&m.hash))
 	return m
 }
 
@@ -105,13 +105,13 @@ type Delta struct {
 	Reset    bool
 	Secrets  []Change[fsmpb.Secret]
 	Policies []Change[fsmpb.Policy]
-	Acts     []Act // each change of a secret separately, in the order of the commands
-	Seal     bool  // the state of the seal changed
-	Quotas   bool  // a quota was set or deleted
+	Events   []SecretEvent // each change of a secret separately, in the order of the commands
+	Seal     bool          // the state of the seal changed
+	Quotas   bool          // a quota was set or deleted
 }
 
-// Act is one change of one secret. Equal entries give equal acts on all peers.
-type Act struct {
+// SecretEvent is one change of one secret. Equal entries give equal acts on all peers.
+type SecretEvent struct {
 	Kind     fsmpb.Operation_Kind
 	Secret   *fsmpb.Secret // state after the change; for a purge, the state before it
 	Versions []uint64      // changed versions, ascending; none for a purge
@@ -148,8 +148,8 @@ func (m *Machine) Observe(o Observer) (v *View, stop func()) {
 	}
 }
 
-// show publishes v to readers and then notifies the observers.
-func (m *Machine) show(v *View, d Delta) {
+// publish publishes v to readers and then notifies the observers.
+func (m *Machine) publish(v *View, d Delta) {
 	d.View = v
 	m.mu.Lock()
 	m.view.Store(v)
@@ -165,35 +165,35 @@ func (m *Machine) show(v *View, d Delta) {
 // visible at once, as one View and one Delta.
 //
 // An error means that Apply changed nothing and that the caller must stop. The error is
-// *ErrUnknownLevel for a command of a newer build, and *ErrOutOfOrder for an index that was already
+// *UnknownLevelError for a command of a newer build, and *OutOfOrderError for an index that was already
 // applied. Only one goroutine may call Apply and Restore.
 func (m *Machine) Apply(index, term uint64, commands [][]byte) (results [][]byte, err error) {
-	if index <= m.st.index {
-		return nil, &ErrOutOfOrder{Index: index, Applied: m.st.index}
+	if index <= m.state.index {
+		return nil, &OutOfOrderError{Index: index, Applied: m.state.index}
 	}
-	shapes := make([]shape, len(commands))
+	shapes := make([]scanResult, len(commands))
 	for i, c := range commands {
-		shapes[i] = scan(c)
-		if l := shapes[i].level; l > m.knows {
-			return nil, &ErrUnknownLevel{Index: index, Level: l, Known: m.knows}
+		shapes[i] = scanCommand(c)
+		if l := shapes[i].level; l > m.maxLevel {
+			return nil, &UnknownLevelError{Index: index, Level: l, Known: m.maxLevel}
 		}
 	}
-	m.st.index, m.st.term = index, term
+	m.state.index, m.state.term = index, term
 	m.changes.begin(len(commands))
-	a := applier{state: m.st, hash: &m.hash, changes: &m.changes, beside: m.beside}
+	a := applier{state: m.state, hash: &m.hash, changes: &m.changes, shared: m.shared}
 	results = make([][]byte, len(commands))
 	for i, c := range commands {
-		results[i] = encodeResult(a.command(c, shapes[i]))
+		results[i] = encodeResult(a.applyCommand(c, shapes[i]))
 	}
-	d := m.changes.delta()
-	d.Seal, d.Quotas = m.st.dirty.seal, m.st.dirty.limits
-	m.show(m.st.publish(&m.hash), d)
+	d := m.changes.takeDelta()
+	d.Seal, d.Quotas = m.state.dirty.seal, m.state.dirty.quotaLimits
+	m.publish(m.state.newView(&m.hash), d)
 	return results, nil
 }
 
-// scalars is the part of the state outside the trees. The values behind its pointers and slices
+// stateHeader is the part of the state outside the trees. The values behind its pointers and slices
 // never change; a change replaces them.
-type scalars struct {
+type stateHeader struct {
 	level            uint32
 	clusterID        []byte
 	incarnation      uint64
@@ -214,21 +214,21 @@ type scalars struct {
 // state is the working copy of Apply, from which publish makes the next view.
 type state struct {
 	index, term uint64
-	scalars
+	stateHeader
 	secrets  tree[*secretRecord]
 	policies tree[*policyRecord]
 	anchors  *btree.BTreeG[*fsmpb.Anchor]
 	quotas   *btree.BTreeG[*Quota]
-	window   window
-	staging  *staging // nil if no restore is staged
-	sums     sums
-	last     *View // previous view; the next one shares its unchanged trees
-	dirty    dirty
+	window   dedupWindow
+	staging  *stagedRestore // nil if no restore is staged
+	hashes   stateHashes
+	lastView *View // previous view; the next one shares its unchanged trees
+	dirty    dirtyFlags
 }
 
-// dirty marks the parts that changed since the last view. limits is for the quotas themselves, and
+// dirtyFlags marks the parts that changed since the last view. limits is for the quotas themselves, and
 // quotas also for their use.
-type dirty struct{ secrets, policies, anchors, quotas, limits, seal, settings, drills, staging bool }
+type dirtyFlags struct{ secrets, policies, anchors, quotas, quotaLimits, seal, settings, drills, staging bool }
 
 func newState() *state {
 	s := &state{
@@ -236,8 +236,8 @@ func newState() *state {
 		policies: newTree[*policyRecord](),
 		anchors:  newAnchors(),
 		quotas:   newQuotas(),
-		window:   newWindow(),
-		dirty:    dirty{secrets: true, policies: true, anchors: true, quotas: true, limits: true, seal: true, settings: true, drills: true},
+		window:   newDedupWindow(),
+		dirty:    dirtyFlags{secrets: true, policies: true, anchors: true, quotas: true, quotaLimits: true, seal: true, settings: true, drills: true},
 	}
 	s.level = FirstLevel
 	s.settings = &fsmpb.Settings{}
@@ -245,17 +245,17 @@ func newState() *state {
 	return s
 }
 
-// publish makes an immutable view of the state.
-func (s *state) publish(h *hasher) *View {
+// newView makes an immutable view of the state.
+func (s *state) newView(h *hasher) *View {
 	v := &View{index: s.index, term: s.term}
-	if s.last != nil {
-		v.secrets, v.policies, v.anchors, v.quotas, v.staging = s.last.secrets, s.last.policies, s.last.anchors, s.last.quotas, s.last.staging
+	if s.lastView != nil {
+		v.secrets, v.policies, v.anchors, v.quotas, v.staging = s.lastView.secrets, s.lastView.policies, s.lastView.anchors, s.lastView.quotas, s.lastView.staging
 	}
 	if s.dirty.secrets {
-		v.secrets = s.secrets.freeze()
+		v.secrets = s.secrets.snapshot()
 	}
 	if s.dirty.policies {
-		v.policies = s.policies.freeze()
+		v.policies = s.policies.snapshot()
 	}
 	if s.dirty.anchors {
 		v.anchors = s.anchors.Copy()
@@ -263,29 +263,29 @@ func (s *state) publish(h *hasher) *View {
 	if s.dirty.quotas {
 		v.quotas = s.quotas.Copy()
 	}
-	if s.dirty.limits {
-		s.sums.quotas = h.limits(s.quotas)
+	if s.dirty.quotaLimits {
+		s.hashes.quotas = h.quotas(s.quotas)
 	}
 	if s.dirty.seal {
-		s.sums.seal = h.seal(s.seal)
+		s.hashes.seal = h.seal(s.seal)
 	}
 	if s.dirty.settings {
-		s.sums.settings = h.settings(s.settings)
+		s.hashes.settings = h.settings(s.settings)
 	}
 	if s.dirty.drills {
-		s.sums.drills = h.drills(s.drills)
+		s.hashes.drills = h.drills(s.drills)
 	}
 	if s.dirty.staging {
-		v.staging, s.sums.staging = nil, sum{}
+		v.staging, s.hashes.staging = nil, setHash{}
 		if s.staging != nil {
-			v.staging, s.sums.staging = s.staging.copy(), h.staging(s.staging.area())
+			v.staging, s.hashes.staging = s.staging.clone(), h.staging(s.staging.toProto())
 		}
 	}
-	v.window, v.refusals = frozen(s.window.entries), frozen(s.window.refusals)
-	v.scalars = s.scalars
-	v.data = s.sums.data
-	v.all = s.sums.all(h.counters(&s.scalars))
-	s.dirty = dirty{}
-	s.last = v
+	v.window, v.refusals = clipEntries(s.window.entries), clipEntries(s.window.refusals)
+	v.stateHeader = s.stateHeader
+	v.dataHash = s.hashes.data
+	v.stateHash = s.hashes.total(h.counters(&s.stateHeader))
+	s.dirty = dirtyFlags{}
+	s.lastView = v
 	return v
 }

@@ -240,10 +240,10 @@ func (m *model) check(t *rapid.T, v *fsm.View) {
 	}
 }
 
-// TestModel runs random histories against the model. A second machine gets the same entries, and is
+// TestSecretsAgainstAModel runs random histories against the model. A second machine gets the same entries, and is
 // sometimes replaced by one restored from the first machine's snapshot. Both must be equal in every
 // byte at every index. The deltas for observers must add up to the state.
-func TestModel(t *testing.T) {
+func TestSecretsAgainstAModel(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		settings := &fsmpb.Settings{MaxVersions: uint32(rapid.IntRange(1, 4).Draw(t, "max")),

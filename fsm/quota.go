@@ -15,9 +15,9 @@ import (
 
 // Bounds of quotas. They decide results, and so belong to the format level.
 const (
-	MaxQuotas     = 1024
-	MaxAssigned   = 4096 // secrets in one AssignQuota
-	quotaOverhead = 256
+	MaxQuotas          = 1024
+	MaxAssignedSecrets = 4096 // secrets in one AssignQuota
+	quotaOverhead      = 256
 )
 
 // Quota is a quota with its current use. It is immutable.
@@ -35,8 +35,8 @@ func quotaSize(q *fsmpb.Quota) uint64 { return quotaOverhead + uint64(len(q.Toke
 // Quotas returns all quotas, in the order in which they were first set.
 func (v *View) Quotas() []*Quota { return v.quotas.Items() }
 
-// FullestQuota returns the highest used part of any limit: 1 for a quota that is full.
-func (v *View) FullestQuota() (part float64) {
+// MaxQuotaUsage returns the highest used part of any limit: 1 for a quota that is full.
+func (v *View) MaxQuotaUsage() (part float64) {
 	for _, q := range v.Quotas() {
 		if q.MaxBytes > 0 {
 			part = max(part, float64(q.Bytes)/float64(q.MaxBytes))
@@ -48,8 +48,8 @@ func (v *View) FullestQuota() (part float64) {
 	return part
 }
 
-// limits returns the quotas without their use.
-func (v *View) limits() (list []*fsmpb.Quota) {
+// quotaLimits returns the quotas without their use.
+func (v *View) quotaLimits() (list []*fsmpb.Quota) {
 	for _, q := range v.Quotas() {
 		list = append(list, q.Quota)
 	}
@@ -70,42 +70,42 @@ func (s *state) quota(id uint64) (*Quota, bool) {
 // on only writes that grow the use are refused.
 func (a *applier) putQuota(p *fsmpb.PutQuota) *fsmpb.Result {
 	if p.ExpectedRevision != a.quotaRevision {
-		return refuse(fsmpb.Code_CONFLICT, "the quotas changed")
+		return failure(fsmpb.Code_CONFLICT, "the quotas changed")
 	}
 	n := &Quota{Quota: &fsmpb.Quota{Token: p.Token, Name: p.Name, MaxBytes: p.MaxBytes, MaxSecrets: p.MaxSecrets}}
 	var was uint64
-	if old, ok := a.quotaOf(Token(p.Token)); ok {
+	if old, ok := a.quotaByToken(Token(p.Token)); ok {
 		n.Id, n.Bytes, n.Secrets, was = old.Id, old.Bytes, old.Secrets, quotaSize(old.Quota)
 	} else if a.quotas.Len() >= MaxQuotas {
-		return refuse(fsmpb.Code_TOO_LARGE, "there are too many quotas")
+		return failure(fsmpb.Code_TOO_LARGE, "there are too many quotas")
 	}
-	if !a.room(quotaSize(n.Quota), was) {
-		return refuse(fsmpb.Code_STATE_FULL, "")
+	if !a.hasRoom(quotaSize(n.Quota), was) {
+		return failure(fsmpb.Code_STATE_FULL, "")
 	}
-	a.quotaRevision = a.revise()
+	a.quotaRevision = a.nextRevision()
 	if n.Id == 0 {
 		n.Id = a.quotaRevision
 	}
 	a.size += quotaSize(n.Quota) - was
 	a.quotas.Set(n)
-	a.dirty.quotas, a.dirty.limits = true, true
+	a.dirty.quotas, a.dirty.quotaLimits = true, true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
 // deleteQuota removes a quota. Its secrets keep its id, which no other quota ever gets.
 func (a *applier) deleteQuota(p *fsmpb.DeleteQuota) *fsmpb.Result {
-	old, ok := a.quotaOf(Token(p.Token))
+	old, ok := a.quotaByToken(Token(p.Token))
 	if !ok {
-		return refuse(fsmpb.Code_NOT_FOUND, "")
+		return failure(fsmpb.Code_NOT_FOUND, "")
 	}
-	a.quotaRevision = a.revise()
+	a.quotaRevision = a.nextRevision()
 	a.size -= quotaSize(old.Quota)
 	a.quotas.Delete(old)
-	a.dirty.quotas, a.dirty.limits = true, true
+	a.dirty.quotas, a.dirty.quotaLimits = true, true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-func (a *applier) quotaOf(t Token) (found *Quota, ok bool) {
+func (a *applier) quotaByToken(t Token) (found *Quota, ok bool) {
 	a.quotas.Scan(func(q *Quota) bool {
 		found, ok = q, Token(q.Token) == t
 		return !ok
@@ -117,21 +117,21 @@ func (a *applier) quotaOf(t Token) (found *Quota, ok bool) {
 // exist any more. Their revisions stay, because no decision depends on the quota of a secret.
 func (a *applier) assignQuota(p *fsmpb.AssignQuota) *fsmpb.Result {
 	if _, ok := a.quota(p.Id); !ok {
-		return refuse(fsmpb.Code_NOT_FOUND, "")
+		return failure(fsmpb.Code_NOT_FOUND, "")
 	}
 	for _, token := range p.Tokens {
 		old, ok := a.secrets.get(Token(token))
 		if !ok || old.pb.Quota == p.Id {
 			continue
 		}
-		n := old.next(len(old.pb.Versions))
+		n := old.cloneWithoutVersions(len(old.pb.Versions))
 		for i, v := range old.pb.Versions {
-			n.addVersion(v, old.values[i])
+			n.addVersion(v, old.valueDigests[i])
 		}
 		n.pb.Quota = p.Id
-		n.head = a.hash.secret(&n.pb)
-		a.sums.data = a.sums.data.minus(old.head).plus(n.head)
-		a.count(old, n)
+		n.metadataHash = a.hash.secret(&n.pb)
+		a.hashes.data = a.hashes.data.minus(old.metadataHash).plus(n.metadataHash)
+		a.updateQuotaUsage(old, n)
 		a.secrets.set(n)
 		a.dirty.secrets = true
 		a.changes.secrets.add(n.token, &old.pb, &n.pb)
@@ -146,14 +146,14 @@ func (a *applier) renumberQuotas() {
 	list := a.quotas.Items()
 	a.quotas.Clear()
 	for _, q := range list {
-		a.quotaRevision = a.revise()
+		a.quotaRevision = a.nextRevision()
 		a.quotas.Set(&Quota{Quota: &fsmpb.Quota{Id: a.quotaRevision, Token: q.Token, Name: q.Name, MaxBytes: q.MaxBytes, MaxSecrets: q.MaxSecrets}})
 	}
-	a.dirty.quotas, a.dirty.limits = true, true
+	a.dirty.quotas, a.dirty.quotaLimits = true, true
 }
 
-// count updates the quotas for a secret that changes from old to n. Either may be nil.
-func (a *applier) count(old, n *secretRecord) {
+// updateQuotaUsage updates the quotas for a secret that changes from old to n. Either may be nil.
+func (a *applier) updateQuotaUsage(old, n *secretRecord) {
 	add := func(r *secretRecord, sign uint64) {
 		if r == nil {
 			return
@@ -167,9 +167,9 @@ func (a *applier) count(old, n *secretRecord) {
 	add(n, 1)
 }
 
-// exceeded returns the number of the first operation that grows a quota beyond a limit, or 0. plans
+// firstOpOverQuota returns the number of the first operation that grows a quota beyond a limit, or 0. plans
 // are those of the whole transaction, because one operation may make room for another.
-func (a *applier) exceeded(plans []plan) (operation uint32) {
+func (a *applier) firstOpOverQuota(plans []opPlan) (operation uint32) {
 	if a.quotas.Len() == 0 {
 		return 0
 	}
@@ -183,10 +183,10 @@ func (a *applier) exceeded(plans []plan) (operation uint32) {
 	}
 	for i := range plans {
 		add(plans[i].old, -1)
-		add(plans[i].n, 1)
+		add(plans[i].updated, 1)
 	}
 	for i := range plans {
-		old, n := plans[i].old, plans[i].n
+		old, n := plans[i].old, plans[i].updated
 		if n == nil || old != nil && old.pb.Quota == n.pb.Quota && old.size >= n.size {
 			continue // another operation is the one that grows the quota
 		}
@@ -208,7 +208,7 @@ func checkQuota(token, name []byte, maxBytes, maxSecrets uint64) string {
 	switch {
 	case len(token) != len(Token{}):
 		return "token is not 32 bytes"
-	case len(name) == 0 || len(name) > MaxName:
+	case len(name) == 0 || len(name) > MaxNameBytes:
 		return "name empty or too long"
 	case maxBytes == 0 && maxSecrets == 0:
 		return "a quota without a limit"
@@ -218,11 +218,11 @@ func checkQuota(token, name []byte, maxBytes, maxSecrets uint64) string {
 	return ""
 }
 
-func checkAssign(p *fsmpb.AssignQuota) string {
-	if unknown(p) {
+func checkAssignQuota(p *fsmpb.AssignQuota) string {
+	if hasUnknownFields(p) {
 		return "unknown field"
 	}
-	if p.Id == 0 || len(p.Tokens) == 0 || len(p.Tokens) > MaxAssigned {
+	if p.Id == 0 || len(p.Tokens) == 0 || len(p.Tokens) > MaxAssignedSecrets {
 		return "no quota, or not 1 to 4096 secrets"
 	}
 	for _, t := range p.Tokens {
@@ -241,7 +241,7 @@ func (r *restorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
 	}
 	tokens := map[Token]bool{}
 	for _, q := range h.Quotas {
-		if bad := checkQuota(q.Token, q.Name, q.MaxBytes, q.MaxSecrets); bad != "" || unknown(q) {
+		if bad := checkQuota(q.Token, q.Name, q.MaxBytes, q.MaxSecrets); bad != "" || hasUnknownFields(q) {
 			return "a bad quota: " + bad
 		}
 		if q.Id <= last || q.Id > h.QuotaRevision || tokens[Token(q.Token)] {
@@ -255,8 +255,8 @@ func (r *restorer) loadQuotas(h *fsmpb.SnapshotHeader) string {
 	return ""
 }
 
-// countQuotas computes the use of all quotas from the secrets.
-func (s *state) countQuotas() {
+// recomputeQuotaUsage computes the use of all quotas from the secrets.
+func (s *state) recomputeQuotaUsage() {
 	if s.quotas.Len() == 0 {
 		return
 	}
@@ -274,19 +274,19 @@ func (s *state) countQuotas() {
 	s.dirty.quotas = true
 }
 
-// limits hashes all quotas, without their use. The hash of an empty list is zero.
-func (h *hasher) limits(quotas *btree.BTreeG[*Quota]) (none sum) {
+// quotas hashes all quotas, without their use. The hash of an empty list is zero.
+func (h *hasher) quotas(quotas *btree.BTreeG[*Quota]) (none setHash) {
 	if quotas.Len() == 0 {
 		return none
 	}
 	h.begin(kindQuotas)
-	h.num(uint64(quotas.Len()))
+	h.writeUint(uint64(quotas.Len()))
 	quotas.Scan(func(q *Quota) bool {
-		h.num(q.Id)
-		h.raw(q.Token)
-		h.raw(q.Name)
-		h.num(q.MaxBytes)
-		h.num(q.MaxSecrets)
+		h.writeUint(q.Id)
+		h.writeBytes(q.Token)
+		h.writeBytes(q.Name)
+		h.writeUint(q.MaxBytes)
+		h.writeUint(q.MaxSecrets)
 		return true
 	})
 	return h.end()

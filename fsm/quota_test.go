@@ -59,8 +59,8 @@ func TestQuota(t *testing.T) {
 	for _, name := range []string{"a", "b"} {
 		want(t, do(t, m, in(id, put(name, 0, 1, "x"))), fsmpb.Code_OK)
 	}
-	if _, size, n := use(t, m); n != 3 || size == 0 || m.View().FullestQuota() != 1 {
-		t.Fatal(size, n, m.View().FullestQuota())
+	if _, size, n := use(t, m); n != 3 || size == 0 || m.View().MaxQuotaUsage() != 1 {
+		t.Fatal(size, n, m.View().MaxQuotaUsage())
 	}
 	_, before := m.View().Hashes()
 	want(t, do(t, m, in(id, put("c", 0, 1, "x"))), fsmpb.Code_QUOTA_FULL)
@@ -99,7 +99,7 @@ func TestQuota(t *testing.T) {
 }
 
 // A writer that did not know of a quota must decide again.
-func TestQuotaMovesTheBasis(t *testing.T) {
+func TestQuotaChangeInvalidatesBasis(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
 	write := put("a", 0, 1, "x")

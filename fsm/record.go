@@ -13,18 +13,18 @@ type digest [sha256.Size]byte
 // allocation per secret, which counts with a hundred thousand secrets. It is immutable once it is
 // in the tree.
 type secretRecord struct {
-	pb     fsmpb.Secret // pb.Token is token[:]
-	token  Token
-	values []digest // one digest for each of pb.Versions
-	head   sum      // hash of pb without its versions
-	size   uint64   // size by the formula below
+	pb           fsmpb.Secret // pb.Token is token[:]
+	token        Token
+	valueDigests []digest // one digest for each of pb.Versions
+	metadataHash setHash  // hash of pb without its versions
+	size         uint64   // size by the formula below
 }
 
 // policyRecord is a policy with its hash and its size.
 type policyRecord struct {
 	pb    fsmpb.Policy
 	token Token
-	hash  sum
+	hash  setHash
 	size  uint64
 }
 
@@ -49,22 +49,22 @@ func (r *policyRecord) message() *fsmpb.Policy {
 // Bytes that count for each record in addition to its variable parts. Together they are about the
 // memory that the record takes. They decide STATE_FULL, and so belong to the format level.
 const (
-	secretOverhead  = 384
-	versionOverhead = 160
-	policyOverhead  = 256
-	stepSize        = 192 // a step of a policy's patterns, on a peer with keys (policy.BenchmarkWorstPolicy)
-	anchorOverhead  = 256
-	windowOverhead  = 192
+	secretOverhead   = 384
+	versionOverhead  = 160
+	policyOverhead   = 256
+	patternStepBytes = 192 // a step of a policy's patterns, on a peer with keys (policy.BenchmarkWorstPolicy)
+	anchorOverhead   = 256
+	windowOverhead   = 192
 )
 
-func headSize(s *fsmpb.Secret) uint64 {
+func metadataSize(s *fsmpb.Secret) uint64 {
 	return secretOverhead + uint64(len(s.PathKeyId)+len(s.Name)+len(s.Custom))
 }
 
 func versionSize(v *fsmpb.Version) uint64 { return versionOverhead + uint64(len(v.Value)) }
 
 func policySize(p *fsmpb.Policy) uint64 {
-	return policyOverhead + uint64(len(p.Body)) + stepSize*uint64(p.Steps)
+	return policyOverhead + uint64(len(p.Body)) + patternStepBytes*uint64(p.Steps)
 }
 
 func anchorSize(a *fsmpb.Anchor) uint64 {
@@ -85,42 +85,44 @@ func sealSize(s *fsmpb.SealState) uint64 {
 	return uint64(n)
 }
 
-// copyHead copies everything but the versions of a secret.
-func copyHead(to, from *fsmpb.Secret) {
+// copyMetadata copies everything but the versions of a secret.
+func copyMetadata(to, from *fsmpb.Secret) {
 	to.Token, to.PathKeyId, to.Name, to.Revision = from.Token, from.PathKeyId, from.Name, from.Revision
 	to.Current, to.Oldest, to.Created, to.Updated = from.Current, from.Oldest, from.Created, from.Updated
 	to.MaxVersions, to.CasRequired, to.DeleteAfter, to.Custom = from.MaxVersions, from.CasRequired, from.DeleteAfter, from.Custom
 	to.Quota = from.Quota
 }
 
-// headOf returns a copy of s without its versions.
-func headOf(s *fsmpb.Secret) *fsmpb.Secret {
+// metadataOf returns a copy of s without its versions.
+func metadataOf(s *fsmpb.Secret) *fsmpb.Secret {
 	head := new(fsmpb.Secret)
-	copyHead(head, s)
+	copyMetadata(head, s)
 	return head
 }
 
 // newSecretRecord starts a record with the head of s. The caller adds the versions with addVersion.
 func newSecretRecord(s *fsmpb.Secret, versions int) *secretRecord {
-	r := &secretRecord{token: Token(s.Token), size: headSize(s)}
-	copyHead(&r.pb, s)
+	r := &secretRecord{token: Token(s.Token), size: metadataSize(s)}
+	copyMetadata(&r.pb, s)
 	r.pb.Token = r.token[:]
 	r.pb.Versions = make([]*fsmpb.Version, 0, versions)
-	r.values = make([]digest, 0, versions)
+	r.valueDigests = make([]digest, 0, versions)
 	return r
 }
 
-// next starts the successor of r: the same secret, still without versions.
-func (r *secretRecord) next(versions int) *secretRecord { return newSecretRecord(&r.pb, versions) }
+// cloneWithoutVersions starts the successor of r: the same secret, still without versions.
+func (r *secretRecord) cloneWithoutVersions(versions int) *secretRecord {
+	return newSecretRecord(&r.pb, versions)
+}
 
 func (r *secretRecord) addVersion(v *fsmpb.Version, d digest) {
 	r.pb.Versions = append(r.pb.Versions, v)
-	r.values = append(r.values, d)
+	r.valueDigests = append(r.valueDigests, d)
 	r.size += versionSize(v)
 }
 
-// live recomputes current and oldest: the highest and the lowest live version.
-func (r *secretRecord) live() {
+// updateLiveRange recomputes current and oldest: the highest and the lowest live version.
+func (r *secretRecord) updateLiveRange() {
 	r.pb.Current, r.pb.Oldest = 0, 0
 	for _, v := range r.pb.Versions {
 		if v.Deleted == 0 {

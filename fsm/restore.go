@@ -19,119 +19,119 @@ import (
 // Restore wraps it.
 var ErrCorruptSnapshot = errors.New("corrupt state snapshot")
 
-func corrupt(why string) error { return fmt.Errorf("%w: %s", ErrCorruptSnapshot, why) }
+func corruptError(why string) error { return fmt.Errorf("%w: %s", ErrCorruptSnapshot, why) }
 
 // Restore replaces the whole state by a snapshot. r must hold the snapshot and nothing else.
 // Restore checks everything before it replaces anything, so after an error the machine is
 // unchanged. Observers get one Delta with Reset set.
 //
-// The error is ErrCorruptSnapshot, *ErrUnknownLevel, or an error of r. The index may go back,
+// The error is ErrCorruptSnapshot, *UnknownLevelError, or an error of r. The index may go back,
 // because Raft decides which snapshot is installed. Only the goroutine of Apply may call Restore.
 func (m *Machine) Restore(r io.Reader) error {
 	s := newState()
-	beside := cmp.Or(m.beside, known{m.st.secrets})
-	in := &restorer{in: newSnapshotReader(r), state: s, hash: &m.hash, loader: newLoader(&m.hash, beside), knows: m.knows}
+	beside := cmp.Or(m.shared, sharedSecrets{m.state.secrets})
+	in := &restorer{in: newSnapshotReader(r), state: s, hash: &m.hash, loader: newLoader(&m.hash, beside), maxLevel: m.maxLevel}
 	if err := in.run(); err != nil {
 		return fmt.Errorf("restore state snapshot: %w", err)
 	}
-	m.st = s
-	m.show(s.publish(&m.hash), Delta{Reset: true, Seal: true})
+	m.state = s
+	m.publish(s.newView(&m.hash), Delta{Reset: true, Seal: true})
 	return nil
 }
 
 type restorer struct {
 	*state
-	in     *snapshotReader
-	hash   *hasher
-	knows  uint32             // newest format level; see Machine.knows
-	loader loader             // loads the records of the state, and then the staged ones
-	area   *fsmpb.StagingArea // staging area being read; nil while the state's records are read
-	tr     fsmpb.SnapshotTrailer
-	part   int // part of the stream that is being read, by the field numbers of SnapshotRecord
+	in       *snapshotReader
+	hash     *hasher
+	maxLevel uint32             // newest format level; see Machine.maxLevel
+	loader   loader             // loads the records of the state, and then the staged ones
+	area     *fsmpb.StagingArea // staging area being read; nil while the state's records are read
+	counts   fsmpb.SnapshotTrailer
+	section  int // part of the stream that is being read, by the field numbers of SnapshotRecord
 }
 
 func (r *restorer) run() error {
 	magic := make([]byte, len(snapshotMagic))
 	if _, err := io.ReadFull(r.in, magic); err != nil {
-		return truncated(err)
+		return eofAsCorrupt(err)
 	}
 	if string(magic) != snapshotMagic {
-		return corrupt("it does not begin like one")
+		return corruptError("it does not begin like one")
 	}
-	first, err := r.in.record()
+	first, err := r.in.readRecord()
 	if err != nil {
 		return err
 	}
-	if err := r.header(first.GetHeader()); err != nil {
+	if err := r.loadHeader(first.GetHeader()); err != nil {
 		return err
 	}
 	var stream []byte // hash of the bytes before the next record
 	for {
 		stream = r.in.sha.Sum(stream[:0])
-		rec, err := r.in.record()
+		rec, err := r.in.readRecord()
 		if err != nil {
 			return err
 		}
 		if t, ok := rec.Record.(*fsmpb.SnapshotRecord_Trailer); ok {
-			return r.trailer(t.Trailer, stream)
+			return r.verifyTrailer(t.Trailer, stream)
 		}
-		if why := r.record(rec); why != "" {
-			return corrupt(why)
+		if why := r.loadRecord(rec); why != "" {
+			return corruptError(why)
 		}
 	}
 }
 
-func (r *restorer) header(h *fsmpb.SnapshotHeader) error {
+func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	switch {
 	case h == nil:
-		return corrupt("no header")
-	case h.Level > r.knows:
-		return &ErrUnknownLevel{Index: h.Index, Level: h.Level, Known: r.knows}
+		return corruptError("no header")
+	case h.Level > r.maxLevel:
+		return &UnknownLevelError{Index: h.Index, Level: h.Level, Known: r.maxLevel}
 	case h.Format != snapshotFormat:
-		return corrupt("its format is unknown to this build")
-	case h.Level == 0 || unknown(h) || h.Seal == nil || h.Settings == nil:
-		return corrupt("bad header")
+		return corruptError("its format is unknown to this build")
+	case h.Level == 0 || hasUnknownFields(h) || h.Seal == nil || h.Settings == nil:
+		return corruptError("bad header")
 	}
 	r.index, r.term, r.level = h.Index, h.Term, h.Level
 	r.settingsRevision, r.revision, r.policyRevision = h.SettingsRevision, h.Revision, h.PolicyRevision
 	r.windowFloor, r.refusalFloor, r.restored = h.WindowFloor, h.RefusalFloor, h.Restored
 	r.loader.revision, r.loader.policyRevision = h.Revision, h.PolicyRevision
 	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision || h.PolicyRevision > h.Revision {
-		return corrupt("counters in the header do not fit")
+		return corruptError("counters in the header do not fit")
 	}
 	if len(h.ClusterId) == 0 {
 		if h.Level != FirstLevel || h.Restored != nil || h.Incarnation != 0 || h.Revision != 0 || h.WindowFloor != 0 || h.RefusalFloor != 0 || len(h.Drills) != 0 || len(h.Quotas) != 0 || h.QuotaRevision != 0 ||
 			!proto.Equal(h.Settings, r.settings) || !proto.Equal(h.Seal, r.seal) {
-			return corrupt("state without an identity")
+			return corruptError("state without an identity")
 		}
 		return nil
 	}
 	settings, bad := withDefaults(h.Settings)
 	if !isID(h.ClusterId) || h.Incarnation == 0 || h.Revision == 0 || bad != "" || !proto.Equal(settings, h.Settings) {
-		return corrupt("bad identity or settings in the header")
+		return corruptError("bad identity or settings in the header")
 	}
 	if bad := checkSeal(h.Seal); bad != "" {
-		return corrupt(bad)
+		return corruptError(bad)
 	}
 	if bad := checkDrills(h); bad != "" {
-		return corrupt(bad)
+		return corruptError(bad)
 	}
 	if h.Seal.RecoveryIndex > h.Index {
-		return corrupt("bad record of recovery shares in the header")
+		return corruptError("bad record of recovery shares in the header")
 	}
-	if h.Restored != nil && (h.Restored.Index > h.Index || !checkRestored(h.Restored)) {
-		return corrupt("bad last restore in the header")
+	if h.Restored != nil && (h.Restored.Index > h.Index || !isValidRestored(h.Restored)) {
+		return corruptError("bad last restore in the header")
 	}
 	r.size = sealSize(h.Seal) + drillsSize(h.Drills)
 	if bad := r.loadQuotas(h); bad != "" {
-		return corrupt(bad)
+		return corruptError(bad)
 	}
 	r.clusterID, r.incarnation, r.settings, r.seal, r.drills = h.ClusterId, h.Incarnation, h.Settings, h.Seal, h.Drills
 	return nil
 }
 
 func checkSeal(s *fsmpb.SealState) string {
-	if unknown(s) {
+	if hasUnknownFields(s) {
 		return "unknown field"
 	}
 	for _, set := range []*fsmpb.ShareSet{s.Committed, s.Pending} {
@@ -141,7 +141,7 @@ func checkSeal(s *fsmpb.SealState) string {
 			}
 		}
 	}
-	if (s.Committed == nil) != (len(s.Keyring) == 0) || len(s.Keyring) > MaxKeyring ||
+	if (s.Committed == nil) != (len(s.Keyring) == 0) || len(s.Keyring) > MaxKeyringBytes ||
 		s.Committed == nil && len(s.Epochs) != 0 {
 		return "keyring and committed share set do not fit"
 	}
@@ -151,14 +151,14 @@ func checkSeal(s *fsmpb.SealState) string {
 	return checkEpochs(s.Epochs)
 }
 
-// record loads one record between header and trailer. It returns the reason why the record is
+// loadRecord loads one record between header and trailer. It returns the reason why the record is
 // invalid, or an empty string.
-func (r *restorer) record(rec *fsmpb.SnapshotRecord) string {
+func (r *restorer) loadRecord(rec *fsmpb.SnapshotRecord) string {
 	part := 0
 	switch x := rec.Record.(type) {
 	case *fsmpb.SnapshotRecord_Version:
-		r.tr.Versions++
-		return r.loader.version(x.Version) // versions are in the same part as secrets
+		r.counts.Versions++
+		return r.loader.addVersion(x.Version) // versions are in the same part as secrets
 	case *fsmpb.SnapshotRecord_Secret:
 		part = 2
 	case *fsmpb.SnapshotRecord_Policy:
@@ -170,10 +170,10 @@ func (r *restorer) record(rec *fsmpb.SnapshotRecord) string {
 	case *fsmpb.SnapshotRecord_Staging:
 		part = 8
 	}
-	if part < r.part || part == 0 || r.area != nil && part > 4 {
+	if part < r.section || part == 0 || r.area != nil && part > 4 {
 		return "records out of order"
 	}
-	r.part = part
+	r.section = part
 	if bad := r.loader.closeSecret(false); bad != "" {
 		return bad
 	}
@@ -182,43 +182,43 @@ func (r *restorer) record(rec *fsmpb.SnapshotRecord) string {
 	}
 	switch x := rec.Record.(type) {
 	case *fsmpb.SnapshotRecord_Secret:
-		r.tr.Secrets++
+		r.counts.Secrets++
 		if len(x.Secret.Versions) != 0 {
 			return "unknown field in a secret"
 		}
-		return r.loader.secret(x.Secret, false)
+		return r.loader.beginSecret(x.Secret, false)
 	case *fsmpb.SnapshotRecord_Policy:
-		r.tr.Policies++
-		return r.loader.policy(x.Policy)
+		r.counts.Policies++
+		return r.loader.addPolicy(x.Policy)
 	case *fsmpb.SnapshotRecord_Anchor:
-		return r.anchor(x.Anchor)
+		return r.loadAnchor(x.Anchor)
 	case *fsmpb.SnapshotRecord_Window:
-		return r.windowEntry(x.Window)
+		return r.loadWindowEntry(x.Window)
 	case *fsmpb.SnapshotRecord_Staging:
-		return r.stagingArea(x.Staging)
+		return r.loadStagingArea(x.Staging)
 	}
 	return ""
 }
 
-func (r *restorer) anchor(a *fsmpb.Anchor) string {
-	if unknown(a) || a.Index == 0 || a.Index > r.index {
+func (r *restorer) loadAnchor(a *fsmpb.Anchor) string {
+	if hasUnknownFields(a) || a.Index == 0 || a.Index > r.index {
 		return "bad anchor"
 	}
 	if bad := checkAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount); bad != "" {
 		return bad
 	}
-	if last, ok := r.anchors.Max(); ok && last.Peer >= a.Peer || r.tr.Anchors >= MaxAnchors {
+	if last, ok := r.anchors.Max(); ok && last.Peer >= a.Peer || r.counts.Anchors >= MaxAnchors {
 		return "anchors out of order or too many"
 	}
-	r.sums.anchors = r.sums.anchors.plus(r.hash.anchor(a))
+	r.hashes.anchors = r.hashes.anchors.plus(r.hash.anchor(a))
 	r.size += anchorSize(a)
 	r.anchors.Set(a)
-	r.tr.Anchors++
+	r.counts.Anchors++
 	return ""
 }
 
-func (r *restorer) windowEntry(w *fsmpb.WindowEntry) string {
-	if unknown(w) || len(w.Id) != 16 || len(w.Request) > 32 {
+func (r *restorer) loadWindowEntry(w *fsmpb.WindowEntry) string {
+	if hasUnknownFields(w) || len(w.Id) != 16 || len(w.Request) > 32 {
 		return "bad write-id result"
 	}
 	if bad := checkOperationResults(w.Operations); bad != "" {
@@ -229,7 +229,7 @@ func (r *restorer) windowEntry(w *fsmpb.WindowEntry) string {
 	}
 	e := newWindowEntry(&fsmpb.WriteID{Id: w.Id, Index: w.Index, Request: w.Request}, w.Applied)
 	e.revision, e.refusal = w.Revision, w.Refusal
-	e.keep(w.Operations)
+	e.setResults(w.Operations)
 	if _, twice := r.window.byID[e.id]; twice {
 		return "two results of one write id"
 	}
@@ -246,41 +246,41 @@ func (r *restorer) windowEntry(w *fsmpb.WindowEntry) string {
 		return "write-id results out of order"
 	}
 	floors := [2]uint64{r.windowFloor, r.refusalFloor}
-	r.remember(r.hash, e)
+	r.addToWindow(r.hash, e)
 	if floors != [2]uint64{r.windowFloor, r.refusalFloor} {
 		return "more write-id results than the settings allow"
 	}
-	r.tr.Window++
+	r.counts.Window++
 	return ""
 }
 
 func checkOperationResults(results []*fsmpb.OperationResult) string {
 	versions := 0
 	for _, o := range results {
-		if unknown(o) {
+		if hasUnknownFields(o) {
 			return "unknown field in a write-id result"
 		}
 		versions += len(o.Versions)
 	}
-	if len(results) > MaxOperations || versions > maxChanged {
+	if len(results) > MaxOperations || versions > maxChangedVersions {
 		return "a write-id result of too many operations"
 	}
 	return ""
 }
 
-// stagingArea begins the staging area. Its secrets and policies follow.
-func (r *restorer) stagingArea(s *fsmpb.StagingArea) string {
+// loadStagingArea begins the staging area. Its secrets and policies follow.
+func (r *restorer) loadStagingArea(s *fsmpb.StagingArea) string {
 	if bad := r.closeLoader(); bad != "" {
 		return bad
 	}
-	if bad := checkBegin(s.Begun); bad != "" {
+	if bad := checkBeginRestore(s.Begun); bad != "" {
 		return bad
 	}
-	if unknown(s) || s.Next == 0 || s.Partial && (s.Secrets == 0 || s.Policies != 0) {
+	if hasUnknownFields(s) || s.Next == 0 || s.Partial && (s.Secrets == 0 || s.Policies != 0) {
 		return "bad staging area"
 	}
-	r.area, r.part = s, 0
-	r.loader = newStaging(s.Begun, r.hash, known{r.secrets}).loader
+	r.area, r.section = s, 0
+	r.loader = newStagedRestore(s.Begun, r.hash, sharedSecrets{r.secrets}).loader
 	return ""
 }
 
@@ -288,46 +288,46 @@ func (r *restorer) stagingArea(s *fsmpb.StagingArea) string {
 func (r *restorer) closeLoader() string {
 	l := &r.loader
 	if r.area == nil {
-		r.secrets, r.policies, r.sums.data = l.secrets, l.policies, l.data
+		r.secrets, r.policies, r.hashes.data = l.secrets, l.policies, l.data
 		r.size += l.size
-		r.countQuotas()
+		r.recomputeQuotaUsage()
 		return ""
 	}
-	r.staging = &staging{begun: r.area.Begun, next: r.area.Next, partial: r.area.Partial, loader: *l}
-	if !proto.Equal(r.staging.area(), r.area) {
+	r.staging = &stagedRestore{begun: r.area.Begun, next: r.area.Next, partial: r.area.Partial, loader: *l}
+	if !proto.Equal(r.staging.toProto(), r.area) {
 		return "what is staged is not what its area says"
 	}
-	r.sums.staging = r.hash.staging(r.area)
+	r.hashes.staging = r.hash.staging(r.area)
 	r.dirty.staging = true
 	return ""
 }
 
-// trailer checks the loaded state against the counts and hashes of the trailer.
-func (r *restorer) trailer(t *fsmpb.SnapshotTrailer, stream []byte) error {
+// verifyTrailer checks the loaded state against the counts and hashes of the trailer.
+func (r *restorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error {
 	if bad := r.loader.closeSecret(r.area.GetPartial()); bad != "" {
-		return corrupt(bad)
+		return corruptError(bad)
 	}
 	if bad := r.closeLoader(); bad != "" {
-		return corrupt(bad)
+		return corruptError(bad)
 	}
-	r.sums.seal, r.sums.settings, r.sums.drills = r.hash.seal(r.seal), r.hash.settings(r.settings), r.hash.drills(r.drills)
-	r.sums.quotas = r.hash.limits(r.quotas)
-	data := r.sums.data.bytes()
-	all := r.sums.all(r.hash.counters(&r.scalars)).bytes()
+	r.hashes.seal, r.hashes.settings, r.hashes.drills = r.hash.seal(r.seal), r.hash.settings(r.settings), r.hash.drills(r.drills)
+	r.hashes.quotas = r.hash.quotas(r.quotas)
+	data := r.hashes.data.bytes()
+	all := r.hashes.total(r.hash.counters(&r.stateHeader)).bytes()
 	switch {
-	case unknown(t):
-		return corrupt("unknown field in the trailer")
-	case t.Secrets != r.tr.Secrets || t.Versions != r.tr.Versions || t.Policies != r.tr.Policies ||
-		t.Anchors != r.tr.Anchors || t.Window != r.tr.Window:
-		return corrupt("records are missing or too many")
+	case hasUnknownFields(t):
+		return corruptError("unknown field in the trailer")
+	case t.Secrets != r.counts.Secrets || t.Versions != r.counts.Versions || t.Policies != r.counts.Policies ||
+		t.Anchors != r.counts.Anchors || t.Window != r.counts.Window:
+		return corruptError("records are missing or too many")
 	case !bytes.Equal(t.StreamHash, stream):
-		return corrupt("the hash of its bytes is another")
+		return corruptError("the hash of its bytes is another")
 	case !bytes.Equal(t.DataHash, data[:]) || !bytes.Equal(t.AllHash, all[:]):
-		return corrupt("the hash of its state is another")
+		return corruptError("the hash of its state is another")
 	}
 	switch n, err := io.ReadFull(r.in, make([]byte, 1)); {
 	case n > 0:
-		return corrupt("bytes after the trailer")
+		return corruptError("bytes after the trailer")
 	case err != io.EOF:
 		return err
 	}
@@ -359,30 +359,30 @@ func (s *snapshotReader) ReadByte() (byte, error) {
 	return b, err
 }
 
-// record reads one record. Its buffer grows with the data that arrives, not with the announced
+// readRecord reads one record. Its buffer grows with the data that arrives, not with the announced
 // length, which may be false.
-func (s *snapshotReader) record() (*fsmpb.SnapshotRecord, error) {
-	n, err := s.length()
+func (s *snapshotReader) readRecord() (*fsmpb.SnapshotRecord, error) {
+	n, err := s.readLength()
 	if err != nil {
 		return nil, err
 	}
 	s.buf.Reset()
 	if _, err := io.CopyN(&s.buf, s, int64(n)); err != nil {
-		return nil, truncated(err)
+		return nil, eofAsCorrupt(err)
 	}
 	rec := new(fsmpb.SnapshotRecord)
-	if err := proto.Unmarshal(s.buf.Bytes(), rec); err != nil || unknown(rec) || rec.Record == nil {
-		return nil, corrupt("a record is not decodable")
+	if err := proto.Unmarshal(s.buf.Bytes(), rec); err != nil || hasUnknownFields(rec) || rec.Record == nil {
+		return nil, corruptError("a record is not decodable")
 	}
 	return rec, nil
 }
 
-func (s *snapshotReader) length() (uint64, error) {
+func (s *snapshotReader) readLength() (uint64, error) {
 	var n uint64
 	for shift := 0; shift < 28; shift += 7 {
 		b, err := s.ReadByte()
 		if err != nil {
-			return 0, truncated(err)
+			return 0, eofAsCorrupt(err)
 		}
 		n |= uint64(b&0x7f) << shift
 		if b < 0x80 {
@@ -392,12 +392,12 @@ func (s *snapshotReader) length() (uint64, error) {
 			return n, nil
 		}
 	}
-	return 0, corrupt("a record is too long")
+	return 0, corruptError("a record is too long")
 }
 
-func truncated(err error) error {
+func eofAsCorrupt(err error) error {
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
-		return corrupt("it ends early")
+		return corruptError("it ends early")
 	}
 	return err
 }

@@ -10,15 +10,15 @@ import (
 // replaceKeyring replaces the keyring by another one under the committed root key. It refuses while
 // a share set is pending, because the keyring of that set may be older than this one.
 func (a *applier) replaceKeyring(r *fsmpb.ReplaceKeyring) *fsmpb.Result {
-	if why := a.keyringMoved(r); why != "" {
-		return refuse(fsmpb.Code_CONFLICT, why)
+	if why := a.keyringConflict(r); why != "" {
+		return failure(fsmpb.Code_CONFLICT, why)
 	}
-	return a.reseal(func(s *fsmpb.SealState) { s.Keyring, s.Epochs = r.Keyring, r.Epochs })
+	return a.updateSealState(func(s *fsmpb.SealState) { s.Keyring, s.Epochs = r.Keyring, r.Epochs })
 }
 
-// keyringMoved returns the reason why r cannot replace the current keyring, or an empty string. The
+// keyringConflict returns the reason why r cannot replace the current keyring, or an empty string. The
 // keyring must be the one that r was made from.
-func (a *applier) keyringMoved(r *fsmpb.ReplaceKeyring) string {
+func (a *applier) keyringConflict(r *fsmpb.ReplaceKeyring) string {
 	present := sha256.Sum256(a.seal.Keyring)
 	switch {
 	case a.seal.Pending != nil:
@@ -68,14 +68,14 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 			values[at] = r
 		}
 	}
-	head := headOf(&old.pb)
+	head := metadataOf(&old.pb)
 	if head.Custom = custom; !bytes.Equal(custom, old.pb.Custom) {
 		resealed++
 	}
 	n := newSecretRecord(head, len(values))
-	var gain sum
+	var gain setHash
 	for i, v := range old.pb.Versions {
-		value := old.values[i]
+		value := old.valueDigests[i]
 		if r := values[i]; r != nil {
 			resealed++
 			gain = gain.minus(a.hash.version(old.token, v, value))
@@ -85,13 +85,13 @@ func (a *applier) resealSecret(list []*fsmpb.ResealedVersion) (resealed uint64) 
 		}
 		n.addVersion(v, value)
 	}
-	if resealed == 0 || !a.room(n.size, old.size) {
+	if resealed == 0 || !a.hasRoom(n.size, old.size) {
 		return 0
 	}
-	n.head = a.hash.secret(&n.pb)
-	a.sums.data = a.sums.data.plus(gain).plus(n.head).minus(old.head)
+	n.metadataHash = a.hash.secret(&n.pb)
+	a.hashes.data = a.hashes.data.plus(gain).plus(n.metadataHash).minus(old.metadataHash)
 	a.size += n.size - old.size
-	a.count(old, n)
+	a.updateQuotaUsage(old, n)
 	a.secrets.set(n)
 	a.dirty.secrets = true
 	a.changes.secrets.add(n.token, &old.pb, &n.pb)
@@ -106,11 +106,11 @@ func (a *applier) resealPolicy(r *fsmpb.ResealedPolicy) (resealed uint64) {
 	n := &policyRecord{token: old.token}
 	n.pb.Token, n.pb.Body, n.pb.Revision = n.token[:], r.Body, old.pb.Revision
 	n.pb.Created, n.pb.Updated, n.pb.Steps = old.pb.Created, old.pb.Updated, old.pb.Steps
-	if n.size = policySize(&n.pb); !a.room(n.size, old.size) {
+	if n.size = policySize(&n.pb); !a.hasRoom(n.size, old.size) {
 		return 0
 	}
 	n.hash = a.hash.policy(&n.pb)
-	a.sums.data = a.sums.data.plus(n.hash).minus(old.hash)
+	a.hashes.data = a.hashes.data.plus(n.hash).minus(old.hash)
 	a.size += n.size - old.size
 	a.policies.set(n)
 	a.dirty.policies = true

@@ -20,7 +20,7 @@ func TestResealIsNoChange(t *testing.T) {
 	if r := do(t, m, reseal(resealed("a", a, 2, "sealed anew"))); r.Code != fsmpb.Code_OK || r.Resealed != 1 {
 		t.Fatal(r)
 	}
-	if len(last.Acts) != 0 || len(last.Secrets) != 1 || last.Secrets[0].New.Revision != a {
+	if len(last.Events) != 0 || len(last.Secrets) != 1 || last.Secrets[0].New.Revision != a {
 		t.Fatal("told: ", last)
 	}
 	if r := do(t, m, resealPolicy("p", p, "body anew")); r.Code != fsmpb.Code_OK || r.Resealed != 1 {

@@ -37,30 +37,30 @@ func (v *View) WriteSnapshot(w io.Writer) error {
 func (v *View) writeSnapshot(out io.Writer) error {
 	w := &snapshotWriter{out: bufio.NewWriterSize(out, 64<<10), sha: sha256.New()}
 	w.write([]byte(snapshotMagic))
-	w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Header{Header: v.header()}})
+	w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Header{Header: v.header()}})
 
 	t := &fsmpb.SnapshotTrailer{Anchors: uint64(v.anchors.Len()), Window: uint64(len(v.window) + len(v.refusals))}
-	w.records(v.secrets, v.policies, t)
+	w.writeRecords(v.secrets, v.policies, t)
 	v.anchors.Scan(func(a *fsmpb.Anchor) bool {
-		w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Anchor{Anchor: a}})
+		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Anchor{Anchor: a}})
 		return w.err == nil
 	})
 	for _, e := range slices.Concat(v.window, v.refusals) {
 		if w.err != nil {
 			break
 		}
-		w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Window{Window: &fsmpb.WindowEntry{
+		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Window{Window: &fsmpb.WindowEntry{
 			Id: e.id[:], Index: e.index, Request: e.requestBytes(), Applied: e.applied,
-			Revision: e.revision, Operations: e.kept(), Refusal: e.refusal}}})
+			Revision: e.revision, Operations: e.results(), Refusal: e.refusal}}})
 	}
 
 	if v.staging != nil {
-		w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Staging{Staging: v.staging.area()}})
-		w.records(v.staging.secrets, v.staging.policies, t)
+		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Staging{Staging: v.staging.toProto()}})
+		w.writeRecords(v.staging.secrets, v.staging.policies, t)
 	}
 	data, all := v.Hashes()
 	t.DataHash, t.AllHash, t.StreamHash = data[:], all[:], w.sha.Sum(nil)
-	w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Trailer{Trailer: t}})
+	w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Trailer{Trailer: t}})
 	if w.err != nil {
 		return w.err
 	}
@@ -74,7 +74,7 @@ func (v *View) header() *fsmpb.SnapshotHeader {
 		Settings: v.settings, SettingsRevision: v.settingsRevision,
 		Revision: v.revision, PolicyRevision: v.policyRevision,
 		Seal: v.seal, WindowFloor: v.windowFloor, RefusalFloor: v.refusalFloor, Restored: v.restored, Drills: v.drills,
-		Quotas: v.limits(), QuotaRevision: v.quotaRevision,
+		Quotas: v.quotaLimits(), QuotaRevision: v.quotaRevision,
 	}
 }
 
@@ -94,31 +94,31 @@ func (w *snapshotWriter) write(b []byte) {
 	}
 }
 
-// records writes and counts policies and secrets. Each secret is followed by its versions.
-func (w *snapshotWriter) records(secrets tree[*secretRecord], policies tree[*policyRecord], t *fsmpb.SnapshotTrailer) {
+// writeRecords writes and counts policies and secrets. Each secret is followed by its versions.
+func (w *snapshotWriter) writeRecords(secrets tree[*secretRecord], policies tree[*policyRecord], t *fsmpb.SnapshotTrailer) {
 	// All secrets use the same messages. Garbage would make the collector scan the whole state.
 	head, version := new(fsmpb.Secret), new(fsmpb.SnapshotRecord_Version)
 	headRecord := &fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Secret{Secret: head}}
 	versionRecord := &fsmpb.SnapshotRecord{Record: version}
 	secrets.scan(func(r *secretRecord) bool {
-		copyHead(head, &r.pb)
-		w.record(headRecord)
+		copyMetadata(head, &r.pb)
+		w.writeRecord(headRecord)
 		t.Secrets++
 		for _, v := range r.pb.Versions {
 			version.Version = v
-			w.record(versionRecord)
+			w.writeRecord(versionRecord)
 			t.Versions++
 		}
 		return w.err == nil
 	})
 	policies.scan(func(r *policyRecord) bool {
-		w.record(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Policy{Policy: &r.pb}})
+		w.writeRecord(&fsmpb.SnapshotRecord{Record: &fsmpb.SnapshotRecord_Policy{Policy: &r.pb}})
 		t.Policies++
 		return w.err == nil
 	})
 }
 
-func (w *snapshotWriter) record(r *fsmpb.SnapshotRecord) {
+func (w *snapshotWriter) writeRecord(r *fsmpb.SnapshotRecord) {
 	if w.err != nil {
 		return
 	}

@@ -83,7 +83,7 @@ func TestSnapshotRoundTrip(t *testing.T) {
 		if len(got) != 1 || !got[0].Reset || got[0].View != n.View() {
 			t.Error(name, "observers were told", got)
 		}
-		if m.View().Founded() {
+		if m.View().IsBootstrapped() {
 			r1, r2 := do(t, m, put("z", 0, 1, "z")), do(t, n, put("z", 0, 1, "z"))
 			if !proto.Equal(r1, r2) {
 				t.Error(name, r1, r2)
@@ -106,7 +106,7 @@ func TestDamagedSnapshot(t *testing.T) {
 	v := m.View()
 	refused := func(b []byte, what string, at int) {
 		err := m.Restore(bytes.NewReader(b))
-		if !errors.Is(err, fsm.ErrCorruptSnapshot) && !errors.As(err, new(*fsm.ErrUnknownLevel)) {
+		if !errors.Is(err, fsm.ErrCorruptSnapshot) && !errors.As(err, new(*fsm.UnknownLevelError)) {
 			t.Fatal(what, at, err)
 		}
 		if m.View() != v {
@@ -223,7 +223,7 @@ func TestForgedSnapshot(t *testing.T) {
 		t.Error("unchanged:", err)
 	}
 	newer := assemble(t, good[:magicLen], head(func(h *fsmpb.SnapshotHeader) { h.Level = fsm.Level + 1 })(records(t, good)))
-	var unknown *fsm.ErrUnknownLevel
+	var unknown *fsm.UnknownLevelError
 	if err := fsm.New(fsm.Options{}).Restore(bytes.NewReader(newer)); !errors.As(err, &unknown) || unknown.Level != fsm.Level+1 {
 		t.Error(err)
 	}
@@ -243,7 +243,7 @@ type failing struct{ err error }
 func (f failing) Write([]byte) (int, error) { return 0, f.err }
 
 // A state without an identity has no level of its own and no write ids, or Restore would refuse it.
-func TestNoRaiseBeforeFounding(t *testing.T) {
+func TestLevelCannotBeRaisedBeforeBootstrap(t *testing.T) {
 	t.Parallel()
 	for _, c := range []*fsmpb.Command{raise(newer), with(1, 0, raise(fsm.FirstLevel))} {
 		m := fsm.New(fsm.Options{Level: newer})
@@ -257,7 +257,7 @@ func TestNoRaiseBeforeFounding(t *testing.T) {
 // Each of these forgeries is refused for its own fault, before the hashes are compared.
 func TestSnapshotFieldsMustFitTogether(t *testing.T) {
 	t.Parallel()
-	good := snapshot(t, after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, refusal("a")), beginRestore(1, after(t).View())).View())
+	good := snapshot(t, after(t, with(1, 1, put("a", 0, 1, "x")), with(2, 1, failedPlan("a")), beginRestore(1, after(t).View())).View())
 	const header, result, area = 0, 3, 5
 	type recs = []*fsmpb.SnapshotRecord
 	for why, forge := range map[string]func(recs){

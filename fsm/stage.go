@@ -18,35 +18,35 @@ import (
 //
 // So every peer has the same state at the same index, even a peer that joins during the restore.
 
-// MaxStaged bounds the records of one chunk, versions included.
-const MaxStaged = 8192
+// MaxChunkRecords bounds the records of one chunk, versions included.
+const MaxChunkRecords = 8192
 
-// staging holds the records that a restore has staged so far.
-type staging struct {
+// stagedRestore holds the records that a restore has staged so far.
+type stagedRestore struct {
 	begun   *fsmpb.BeginRestore // never changes
 	next    uint64              // sequence number of the expected chunk
 	partial bool                // the next chunk continues the last secret
 	loader
 }
 
-func newStaging(b *fsmpb.BeginRestore, h *hasher, k known) *staging {
-	s := &staging{begun: b, next: 1, loader: newLoader(h, k)}
+func newStagedRestore(b *fsmpb.BeginRestore, h *hasher, k sharedSecrets) *stagedRestore {
+	s := &stagedRestore{begun: b, next: 1, loader: newLoader(h, k)}
 	s.revision, s.policyRevision = b.Revision, b.Revision
 	return s
 }
 
-func (s *staging) copy() *staging {
-	return &staging{begun: s.begun, next: s.next, partial: s.partial, loader: s.loader.copy()}
+func (s *stagedRestore) clone() *stagedRestore {
+	return &stagedRestore{begun: s.begun, next: s.next, partial: s.partial, loader: s.loader.clone()}
 }
 
-// full reports whether exactly the announced records are staged.
-func (s *staging) full() bool {
+// isComplete reports whether exactly the announced records are staged.
+func (s *stagedRestore) isComplete() bool {
 	data := s.data.bytes()
 	return !s.partial && uint64(s.secrets.len()) == s.begun.Secrets && s.versions == s.begun.Versions &&
 		uint64(s.policies.len()) == s.begun.Policies && bytes.Equal(data[:], s.begun.DataHash)
 }
 
-func (s *staging) area() *fsmpb.StagingArea {
+func (s *stagedRestore) toProto() *fsmpb.StagingArea {
 	data := s.data.bytes()
 	return &fsmpb.StagingArea{Begun: s.begun, Next: s.next, Partial: s.partial, Secrets: uint64(s.secrets.len()), Versions: s.versions,
 		Policies: uint64(s.policies.len()), DataHash: data[:]}
@@ -58,7 +58,7 @@ func (a *applier) isStaged(id []byte) bool {
 
 func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 	if !a.isStaged(b.Id) {
-		a.staging = newStaging(b, a.hash, known{a.secrets})
+		a.staging = newStagedRestore(b, a.hash, sharedSecrets{a.secrets})
 		a.dirty.staging = true
 	}
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
@@ -68,34 +68,34 @@ func (a *applier) beginRestore(b *fsmpb.BeginRestore) *fsmpb.Result {
 func (a *applier) restoreChunk(c *fsmpb.RestoreChunk) *fsmpb.Result {
 	switch {
 	case !a.isStaged(c.Id):
-		return refuse(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
+		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	case c.Sequence < a.staging.next:
 		return &fsmpb.Result{Code: fsmpb.Code_OK}
 	case c.Sequence > a.staging.next:
-		return refuse(fsmpb.Code_CONFLICT, "chunks before it are missing")
+		return failure(fsmpb.Code_CONFLICT, "chunks before it are missing")
 	}
-	s := a.staging.copy()
-	if bad := s.chunk(c); bad != "" {
-		return refuse(fsmpb.Code_INVALID, bad)
+	s := a.staging.clone()
+	if bad := s.addChunk(c); bad != "" {
+		return failure(fsmpb.Code_INVALID, bad)
 	}
 	if s.size > a.settings.StateLimitBytes {
-		return refuse(fsmpb.Code_STATE_FULL, "")
+		return failure(fsmpb.Code_STATE_FULL, "")
 	}
 	a.staging = s
 	a.dirty.staging = true
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-func (s *staging) chunk(c *fsmpb.RestoreChunk) string {
+func (s *stagedRestore) addChunk(c *fsmpb.RestoreChunk) string {
 	if s.partial && len(c.Secrets) == 0 || c.Partial && (len(c.Secrets) == 0 || len(c.Policies) > 0) {
 		return "a secret is not whole"
 	}
 	for i, secret := range c.Secrets {
-		if bad := s.secret(secret, i == 0 && s.partial); bad != "" {
+		if bad := s.beginSecret(secret, i == 0 && s.partial); bad != "" {
 			return bad
 		}
 		for _, v := range secret.Versions {
-			if bad := s.version(v); bad != "" {
+			if bad := s.addVersion(v); bad != "" {
 				return bad
 			}
 		}
@@ -104,7 +104,7 @@ func (s *staging) chunk(c *fsmpb.RestoreChunk) string {
 		}
 	}
 	for _, p := range c.Policies {
-		if bad := s.policy(p); bad != "" {
+		if bad := s.addPolicy(p); bad != "" {
 			return bad
 		}
 	}
@@ -123,12 +123,12 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 	s := a.staging
 	switch {
 	case !a.isStaged(c.Id):
-		return refuse(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
-	case !s.full() || !bytes.Equal(c.DataHash, s.begun.DataHash):
-		return refuse(fsmpb.Code_INVALID, "what is staged is not what was announced")
+		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
+	case !s.isComplete() || !bytes.Equal(c.DataHash, s.begun.DataHash):
+		return failure(fsmpb.Code_INVALID, "what is staged is not what was announced")
 	}
-	if why := a.keyringMoved(c.Keyring); why != "" {
-		return refuse(fsmpb.Code_CONFLICT, why)
+	if why := a.keyringConflict(c.Keyring); why != "" {
+		return failure(fsmpb.Code_CONFLICT, why)
 	}
 	size := s.size + sealSize(a.seal) + drillsSize(a.drills)
 	a.quotas.Scan(func(q *Quota) bool {
@@ -139,32 +139,32 @@ func (a *applier) commitRestore(c *fsmpb.CommitRestore) *fsmpb.Result {
 		size += anchorSize(x)
 		return true
 	})
-	if !a.room(size, a.size) {
-		return refuse(fsmpb.Code_STATE_FULL, "")
+	if !a.hasRoom(size, a.size) {
+		return failure(fsmpb.Code_STATE_FULL, "")
 	}
-	a.secrets, a.policies, a.sums.data, a.size = s.secrets, s.policies, s.data, size
+	a.secrets, a.policies, a.hashes.data, a.size = s.secrets, s.policies, s.data, size
 	a.dirty.secrets, a.dirty.policies = true, true
 	// The revision is now above every revision in either state, so every earlier decision is stale.
 	a.revision = max(a.revision, s.begun.Revision)
-	a.policyRevision = a.revise()
+	a.policyRevision = a.nextRevision()
 	a.renumberQuotas()
 	a.restored = &fsmpb.Restored{Id: c.Id, Request: s.begun.Request, Index: a.index}
-	a.unstage()
+	a.clearStaging()
 	a.changes.reset = true
-	return a.reseal(func(s *fsmpb.SealState) {
+	return a.updateSealState(func(s *fsmpb.SealState) {
 		s.Keyring, s.Epochs, s.Generation = c.Keyring.Keyring, c.Keyring.Epochs, s.Generation+1
 	})
 }
 
 func (a *applier) abandonRestore(c *fsmpb.AbandonRestore) *fsmpb.Result {
 	if !a.isStaged(c.Id) {
-		return refuse(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
+		return failure(fsmpb.Code_SUPERSEDED, "this restore is not the staged one")
 	}
-	a.unstage()
+	a.clearStaging()
 	return &fsmpb.Result{Code: fsmpb.Code_OK}
 }
 
-func (s *state) unstage() {
+func (s *state) clearStaging() {
 	s.staging = nil
 	s.dirty.staging = true
 }
@@ -194,7 +194,7 @@ func scanChunk(b []byte) string {
 				secret = secret[n:]
 			}
 		}
-		if count > MaxStaged {
+		if count > MaxChunkRecords {
 			return "too many records in a chunk"
 		}
 		rest = rest[n:]
@@ -205,11 +205,11 @@ func scanChunk(b []byte) string {
 	return ""
 }
 
-func checkBegin(b *fsmpb.BeginRestore) string {
+func checkBeginRestore(b *fsmpb.BeginRestore) string {
 	switch {
 	case b == nil:
 		return "no restore"
-	case unknown(b):
+	case hasUnknownFields(b):
 		return "unknown field"
 	case !isID(b.Id) || !isID(b.Request):
 		return "id or request of a restore not 16 bytes"
@@ -223,26 +223,26 @@ func checkBegin(b *fsmpb.BeginRestore) string {
 
 func checkChunk(c *fsmpb.RestoreChunk) string {
 	switch {
-	case unknown(c):
+	case hasUnknownFields(c):
 		return "unknown field"
 	case !isID(c.Id) || c.Sequence == 0:
 		return "id of a restore not 16 bytes, or no sequence"
 	}
-	return "" // staging.chunk checks the records against the staged ones
+	return "" // staging.addChunk checks the records against the staged ones
 }
 
 func checkCommitRestore(c *fsmpb.CommitRestore) string {
 	switch {
-	case unknown(c):
+	case hasUnknownFields(c):
 		return "unknown field"
 	case !isID(c.Id) || len(c.DataHash) != 32:
 		return "id of a restore not 16 bytes, or data hash not 32"
 	case c.Keyring == nil:
 		return "no keyring"
 	}
-	return checkReplace(c.Keyring)
+	return checkReplaceKeyring(c.Keyring)
 }
 
-func checkRestored(r *fsmpb.Restored) bool {
-	return !unknown(r) && isID(r.GetId()) && isID(r.GetRequest())
+func isValidRestored(r *fsmpb.Restored) bool {
+	return !hasUnknownFields(r) && isID(r.GetId()) && isID(r.GetRequest())
 }

@@ -78,9 +78,9 @@ func settled(t tester) *fsm.Machine {
 	return m
 }
 
-// staging returns such a machine with a half-finished restore, which stopped in the middle of a
+// stagedRestore returns such a machine with a half-finished restore, which stopped in the middle of a
 // secret.
-func staging(t tester) *fsm.Machine {
+func stagedRestore(t tester) *fsm.Machine {
 	t.Helper()
 	m, from := settled(t), archived(t)
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
@@ -145,7 +145,7 @@ func TestRestoreInPlace(t *testing.T) {
 		if first(v.Hashes()) != first(from.View().Hashes()) || v.SecretCount() != 8 || v.PolicyCount() != 4 {
 			t.Fatal(size, "not the archived state")
 		}
-		if len(told) != 1 || !told[0].Reset || !told[0].Seal || len(told[0].Secrets)+len(told[0].Acts)+len(told[0].Policies) != 0 {
+		if len(told) != 1 || !told[0].Reset || !told[0].Seal || len(told[0].Secrets)+len(told[0].Events)+len(told[0].Policies) != 0 {
 			t.Fatal(size, told)
 		}
 		if _, ok := v.Staged(); ok || v.WindowLen() != window || v.WindowFloor() != anchor || string(v.Seal().Keyring) != "restored keyring" || v.Seal().Sealed ||
@@ -155,7 +155,7 @@ func TestRestoreInPlace(t *testing.T) {
 		if _, ok := v.Anchor("nexus-1"); !ok {
 			t.Fatal("anchors are gone")
 		}
-		if d := v.DifferenceTo(from.View()); d.Secrets != (fsm.Changes{}) || d.Policies != (fsm.Changes{}) {
+		if d := v.DiffTo(from.View()); d.Secrets != (fsm.ChangeCounts{}) || d.Policies != (fsm.ChangeCounts{}) {
 			t.Fatal(d)
 		}
 		// The size is the same as on a machine that restores this state.
@@ -220,7 +220,7 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[0].Revision = 1 << 40 }), fsmpb.Code_INVALID, "numbers")
 	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Secrets[0].Versions = nil }), fsmpb.Code_INVALID, "version")
 	refused(changed(second, func(c *fsmpb.RestoreChunk) { c.Partial, c.Policies = true, []*fsmpb.Policy{{}} }), fsmpb.Code_INVALID, "whole")
-	many := make([]*fsmpb.Version, fsm.MaxStaged)
+	many := make([]*fsmpb.Version, fsm.MaxChunkRecords)
 	for i := range many {
 		many[i] = &fsmpb.Version{}
 	}
@@ -266,13 +266,13 @@ func TestRestoreInPlaceRefuses(t *testing.T) {
 func restoreIDOf(n byte) []byte { id := restoreID(n); return id[:] }
 
 // A state may be archived during a restore. A cluster that begins from it has no staged restore.
-func TestRenewDropsWhatIsStaged(t *testing.T) {
+func TestPrepareSeedDropsStagedRestore(t *testing.T) {
 	t.Parallel()
 	m, from := settled(t), archived(t)
 	want(t, do(t, m, beginRestore(1, from.View())), fsmpb.Code_OK)
 	want(t, do(t, m, chunks(1, from.View(), 700)[0]), fsmpb.Code_OK)
 	_, incarnation := m.View().Cluster()
-	if err := m.Renew(m.View().Seal(), incarnation); err != nil {
+	if err := m.PrepareSeed(m.View().Seal(), incarnation); err != nil {
 		t.Fatal(err)
 	}
 	if _, ok := m.View().Staged(); ok {
@@ -358,7 +358,7 @@ func TestRestoreModel(t *testing.T) {
 	})
 }
 
-func must(s fsm.Staged, ok bool) fsm.Staged {
+func must(s fsm.StagedRestore, ok bool) fsm.StagedRestore {
 	if !ok {
 		panic("nothing is staged")
 	}
@@ -368,7 +368,7 @@ func must(s fsm.Staged, ok bool) fsm.Staged {
 // Restore refuses a snapshot with an inconsistent staging area.
 func TestForgedStagingArea(t *testing.T) {
 	t.Parallel()
-	good := snapshot(t, staging(t).View())
+	good := snapshot(t, stagedRestore(t).View())
 	area := slices.IndexFunc(records(t, good), func(r *fsmpb.SnapshotRecord) bool { return r.GetStaging() != nil })
 	for i, forge := range []func(*fsmpb.SnapshotRecord){
 		func(r *fsmpb.SnapshotRecord) { r.GetStaging().Secrets++ },
@@ -396,14 +396,14 @@ func TestDifferenceOfPolicies(t *testing.T) {
 		return m.View()
 	}
 	for time, changes := range map[int64]uint64{7: 0, 8: 1} {
-		if d := with(7).DifferenceTo(with(time)); d.Policies != (fsm.Changes{Change: changes}) {
+		if d := with(7).DiffTo(with(time)); d.Policies != (fsm.ChangeCounts{Changed: changes}) {
 			t.Errorf("written at 7 and %d: %+v", time, d.Policies)
 		}
 	}
 }
 
 // A restore commits only the announced records.
-func TestRestoreKeepsToItsAnnouncement(t *testing.T) {
+func TestRestoreMustMatchAnnouncedCounts(t *testing.T) {
 	t.Parallel()
 	from := after(t, put("a", 0, 1, "x"), putPolicy("p", 0, "x")).View()
 	for field := range 3 {
@@ -450,13 +450,13 @@ func TestDifferenceOfSecrets(t *testing.T) {
 	count := func(set int) uint64 { return uint64(bits.OnesCount(uint(set))) }
 	for a, from := range views {
 		for b, to := range views {
-			wanted := fsm.Difference{Secrets: fsm.Changes{Appear: count(b &^ a), Vanish: count(a &^ b)}, Newest: int64(bits.Len(uint(a)))}
-			if got := from.DifferenceTo(to); got != wanted {
+			wanted := fsm.Diff{Secrets: fsm.ChangeCounts{Added: count(b &^ a), Removed: count(a &^ b)}, Newest: int64(bits.Len(uint(a)))}
+			if got := from.DiffTo(to); got != wanted {
 				t.Errorf("from %03b to %03b: %+v", a, b, got)
 			}
 		}
 	}
-	if d := views[1].DifferenceTo(after(t, put("0", 0, 1, "x")).View()); d.Secrets != (fsm.Changes{Change: 1}) {
+	if d := views[1].DiffTo(after(t, put("0", 0, 1, "x")).View()); d.Secrets != (fsm.ChangeCounts{Changed: 1}) {
 		t.Error(d)
 	}
 }

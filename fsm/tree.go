@@ -24,26 +24,26 @@ import (
 // An item is the record and the first eight bytes of its token. Tokens are keyed hashes, so the
 // prefix nearly always decides a comparison, and a look-up reads only the record that it finds. The
 // nodes are small and cheap to copy: an entry of many random tokens copies about one leaf for each.
-type tree[R keyed] struct{ bt *btree.BTreeG[item[R]] }
+type tree[R tokenRecord] struct{ bt *btree.BTreeG[treeItem[R]] }
 
-// keyed is a record that has a token.
-type keyed interface {
+// tokenRecord is a record that has a token.
+type tokenRecord interface {
 	comparable
 	key() *Token
 }
 
-type item[R keyed] struct {
+type treeItem[R tokenRecord] struct {
 	prefix uint64
 	// The zero record sorts before all others with its prefix, so it marks where a look-up starts.
 	record R
 }
 
-// degree gives nodes of at most 63 items, about 1 KiB. Smaller leaves are cheaper to copy, but then
+// btreeDegree gives nodes of at most 63 items, about 1 KiB. Smaller leaves are cheaper to copy, but then
 // an entry of 256 commands copies more of the inner nodes. Of 8, 16 and 32, this was the fastest.
-const degree = 32
+const btreeDegree = 32
 
-func newTree[R keyed]() tree[R] {
-	return tree[R]{btree.NewBTreeGOptions(func(a, b item[R]) bool {
+func newTree[R tokenRecord]() tree[R] {
+	return tree[R]{btree.NewBTreeGOptions(func(a, b treeItem[R]) bool {
 		if a.prefix != b.prefix {
 			return a.prefix < b.prefix
 		}
@@ -52,7 +52,7 @@ func newTree[R keyed]() tree[R] {
 			return a.record == none && b.record != none
 		}
 		return bytes.Compare(a.record.key()[:], b.record.key()[:]) < 0
-	}, btree.Options{Degree: degree, NoLocks: true})}
+	}, btree.Options{Degree: btreeDegree, NoLocks: true})}
 }
 
 func prefix(t *Token) uint64 { return binary.BigEndian.Uint64(t[:8]) }
@@ -61,7 +61,7 @@ func prefix(t *Token) uint64 { return binary.BigEndian.Uint64(t[:8]) }
 // would need an allocation.
 func (t tree[R]) get(k Token) (r R, ok bool) {
 	p := prefix(&k)
-	t.bt.Ascend(item[R]{prefix: p}, func(i item[R]) bool {
+	t.bt.Ascend(treeItem[R]{prefix: p}, func(i treeItem[R]) bool {
 		if i.prefix != p {
 			return false
 		}
@@ -73,13 +73,13 @@ func (t tree[R]) get(k Token) (r R, ok bool) {
 	return r, ok
 }
 
-func (t tree[R]) set(r R)         { t.bt.Set(item[R]{prefix(r.key()), r}) }
-func (t tree[R]) delete(r R)      { t.bt.Delete(item[R]{prefix(r.key()), r}) }
-func (t tree[R]) len() int        { return t.bt.Len() }
-func (t tree[R]) freeze() tree[R] { return tree[R]{t.bt.Copy()} }
+func (t tree[R]) set(r R)           { t.bt.Set(treeItem[R]{prefix(r.key()), r}) }
+func (t tree[R]) delete(r R)        { t.bt.Delete(treeItem[R]{prefix(r.key()), r}) }
+func (t tree[R]) len() int          { return t.bt.Len() }
+func (t tree[R]) snapshot() tree[R] { return tree[R]{t.bt.Copy()} }
 
 func (t tree[R]) scan(f func(R) bool) {
-	t.bt.Scan(func(i item[R]) bool { return f(i.record) })
+	t.bt.Scan(func(i treeItem[R]) bool { return f(i.record) })
 }
 
 // last returns the record with the highest token.
@@ -90,5 +90,5 @@ func (t tree[R]) last() (R, bool) {
 
 func newAnchors() *btree.BTreeG[*fsmpb.Anchor] {
 	return btree.NewBTreeGOptions(func(a, b *fsmpb.Anchor) bool { return a.Peer < b.Peer },
-		btree.Options{Degree: degree, NoLocks: true})
+		btree.Options{Degree: btreeDegree, NoLocks: true})
 }

@@ -266,6 +266,6 @@ func equal(t tester, a, b *fsm.View) {
 	}
 }
 
-func refusal(code string) *fsmpb.Command {
+func failedPlan(code string) *fsmpb.Command {
 	return &fsmpb.Command{Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: code, Current: 2, Operation: 1}}}}
 }

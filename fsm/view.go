@@ -16,16 +16,16 @@ type Token [32]byte
 // slices in them.
 type View struct {
 	index, term uint64
-	scalars
-	secrets  tree[*secretRecord]
-	policies tree[*policyRecord]
-	anchors  *btree.BTreeG[*fsmpb.Anchor]
-	quotas   *btree.BTreeG[*Quota]
-	window   []*windowEntry // results, oldest first; entries never change
-	refusals []*windowEntry // refusals, oldest first; entries never change
-	staging  *staging       // nil if no restore is staged
-	data     sum
-	all      sum
+	stateHeader
+	secrets   tree[*secretRecord]
+	policies  tree[*policyRecord]
+	anchors   *btree.BTreeG[*fsmpb.Anchor]
+	quotas    *btree.BTreeG[*Quota]
+	window    []*windowEntry // results, oldest first; entries never change
+	refusals  []*windowEntry // refusals, oldest first; entries never change
+	staging   *stagedRestore // nil if no restore is staged
+	dataHash  setHash
+	stateHash setHash
 }
 
 // Index returns the Raft index of the last applied entry, or 0 if there is none.
@@ -34,9 +34,9 @@ func (v *View) Index() uint64 { return v.index }
 // Term returns the Raft term of the last applied entry.
 func (v *View) Term() uint64 { return v.term }
 
-// Founded reports whether the state has an identity. Without one, every command but Found is
+// IsBootstrapped reports whether the state has an identity. Without one, every command but Found is
 // refused.
-func (v *View) Founded() bool { return len(v.clusterID) != 0 }
+func (v *View) IsBootstrapped() bool { return len(v.clusterID) != 0 }
 
 // Cluster returns the cluster's id of 16 bytes and its incarnation. Before founding they are nil
 // and 0.
@@ -110,7 +110,7 @@ func (v *View) Anchors() iter.Seq2[string, *fsmpb.Anchor] {
 // Hashes returns the two state hashes. data covers secrets and policies, and all covers the whole
 // replicated state. Machines that applied the same entries have equal hashes at equal indexes. The
 // hashes detect divergence, not forgery.
-func (v *View) Hashes() (data, all [32]byte) { return v.data.bytes(), v.all.bytes() }
+func (v *View) Hashes() (data, all [32]byte) { return v.dataHash.bytes(), v.stateHash.bytes() }
 
 // Size returns the size of the state, computed by a formula, and its limit. Commands that would
 // grow the state above the limit are refused. The write-id window has its own bounds and does not
@@ -118,7 +118,7 @@ func (v *View) Hashes() (data, all [32]byte) { return v.data.bytes(), v.all.byte
 func (v *View) Size() (bytes, limit uint64) { return v.size, v.settings.GetStateLimitBytes() }
 
 // WindowFloor returns the index below which write ids are refused.
-func (v *View) WindowFloor() uint64 { return v.floor() }
+func (v *View) WindowFloor() uint64 { return v.dedupFloor() }
 
 // WindowLen returns the number of results that are stored for retries.
 func (v *View) WindowLen() int { return len(v.window) }

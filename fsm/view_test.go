@@ -157,7 +157,7 @@ func TestDeltaListsEachRecordOnce(t *testing.T) {
 	}
 	// All acts are there, in order.
 	var acts []string
-	for _, a := range got.Acts {
+	for _, a := range got.Events {
 		acts = append(acts, fmt.Sprint(a.Kind, " ", a.Versions))
 		if a.Kind == fsmpb.Operation_PURGE && !bytes.Equal(a.Secret.Token, token("brief")) {
 			t.Error(a)

@@ -29,7 +29,7 @@ func newWindowEntry(w *fsmpb.WriteID, applied uint64) *windowEntry {
 
 // checkRefusal returns the reason why a refusal is invalid, or an empty string.
 func checkRefusal(r *fsmpb.Refusal) string {
-	if unknown(r) || r.GetCode() == "" || len(r.Code) > 32 || r.Operation > MaxOperations {
+	if hasUnknownFields(r) || r.GetCode() == "" || len(r.Code) > 32 || r.Operation > MaxOperations {
 		return "bad refusal"
 	}
 	return ""
@@ -42,15 +42,15 @@ func (e *windowEntry) size() uint64 {
 	return windowOverhead + uint64(e.requestLen) + 8*uint64(len(e.operations))
 }
 
-// keep stores the results of a transaction's operations in e.
-func (e *windowEntry) keep(results []*fsmpb.OperationResult) {
+// setResults stores the results of a transaction's operations in e.
+func (e *windowEntry) setResults(results []*fsmpb.OperationResult) {
 	for _, r := range results {
 		e.operations = append(append(e.operations, r.Version, uint64(len(r.Versions))), r.Versions...)
 	}
 }
 
-// kept returns the results that keep stored.
-func (e *windowEntry) kept() (results []*fsmpb.OperationResult) {
+// results returns the results that keep stored.
+func (e *windowEntry) results() (results []*fsmpb.OperationResult) {
 	for rest := e.operations; len(rest) > 0; {
 		end := 2 + rest[1]
 		results = append(results, &fsmpb.OperationResult{Version: rest[0], Versions: rest[2:end]})
@@ -63,14 +63,14 @@ func (e *windowEntry) result() *fsmpb.Result {
 	if e.refusal != nil {
 		return &fsmpb.Result{Code: fsmpb.Code_REFUSED, Index: e.applied, Replayed: true, Refusal: e.refusal}
 	}
-	return &fsmpb.Result{Code: fsmpb.Code_OK, Index: e.applied, Replayed: true, Revision: e.revision, Operations: e.kept()}
+	return &fsmpb.Result{Code: fsmpb.Code_OK, Index: e.applied, Replayed: true, Revision: e.revision, Operations: e.results()}
 }
 
-// window holds the results and refusals of the last commands with a write id, first in, first out.
+// dedupWindow holds the results and refusals of the last commands with a write id, first in, first out.
 // Refusals have a queue and a bound of their own, so they never evict a result. Views share the
 // slices. The machine only appends to them and cuts them at the front, so the part that a view
 // holds never changes.
-type window struct {
+type dedupWindow struct {
 	entries  []*windowEntry // results
 	refusals []*windowEntry
 	// The entries of both queues; for look-ups only, because map order is random.
@@ -80,9 +80,9 @@ type window struct {
 // maxRefusals bounds the stored refusals to about 8 MiB.
 const maxRefusals = 1 << 15
 
-func newWindow() window { return window{byID: map[[16]byte]*windowEntry{}} }
+func newDedupWindow() dedupWindow { return dedupWindow{byID: map[[16]byte]*windowEntry{}} }
 
-func frozen(entries []*windowEntry) []*windowEntry { return entries[:len(entries):len(entries)] }
+func clipEntries(entries []*windowEntry) []*windowEntry { return entries[:len(entries):len(entries)] }
 
 // Replay returns the answer that the window gives to a retry of a write id. It lets a writer detect
 // its own earlier change without proposing again, for example when that change now causes a
@@ -105,21 +105,21 @@ func (v *View) Replay(id [16]byte, request []byte, after uint64) *fsmpb.Result {
 			}
 		}
 	}
-	if after < v.floor() {
+	if after < v.dedupFloor() {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: v.index}
 	}
 	return nil
 }
 
-// floor returns an index. The window may have dropped the results and refusals of write ids with a
+// dedupFloor returns an index. The window may have dropped the results and refusals of write ids with a
 // lower index.
-func (s *scalars) floor() uint64 { return max(s.windowFloor, s.refusalFloor) }
+func (s *stateHeader) dedupFloor() uint64 { return max(s.windowFloor, s.refusalFloor) }
 
-// remember adds a result or a refusal to the window.
-func (s *state) remember(h *hasher, e *windowEntry) {
+// addToWindow adds a result or a refusal to the window.
+func (s *state) addToWindow(h *hasher, e *windowEntry) {
 	w := &s.window
 	w.byID[e.id] = e
-	s.sums.window = s.sums.window.plus(h.window(e))
+	s.hashes.window = s.hashes.window.plus(h.window(e))
 	if e.refusal == nil {
 		w.entries = append(w.entries, e)
 		s.windowBytes += e.size()
@@ -130,7 +130,7 @@ func (s *state) remember(h *hasher, e *windowEntry) {
 		oldest := w.refusals[0]
 		w.refusals = w.refusals[1:]
 		delete(w.byID, oldest.id)
-		s.sums.window = s.sums.window.minus(h.window(oldest))
+		s.hashes.window = s.hashes.window.minus(h.window(oldest))
 		s.refusalFloor = oldest.applied // see trimWindow
 	}
 }
@@ -151,7 +151,7 @@ func (s *state) trimWindow(h *hasher) {
 		w.entries = w.entries[1:]
 		delete(w.byID, e.id)
 		s.windowBytes -= e.size()
-		s.sums.window = s.sums.window.minus(h.window(e))
+		s.hashes.window = s.hashes.window.minus(h.window(e))
 		s.windowFloor = e.applied
 	}
 }

@@ -45,9 +45,9 @@ func TestRejectedWriteIDMayTryAgain(t *testing.T) {
 	}
 }
 
-// TestFloor checks the floor at its edge. After the result at index r was dropped, an id with an
+// TestWriteIDsBelowWindowFloorExpire checks the floor at its edge. After the result at index r was dropped, an id with an
 // index below r may have been applied. An id with index r cannot.
-func TestFloor(t *testing.T) {
+func TestWriteIDsBelowWindowFloorExpire(t *testing.T) {
 	t.Parallel()
 	m := founded(t, &fsmpb.Settings{WindowEntries: 2})
 	want(t, do(t, m, with(1, 1, putPolicy("a", 0, "x"))), fsmpb.Code_OK) // applied at index 2
@@ -157,7 +157,7 @@ func TestReplay(t *testing.T) {
 func TestRefusedIsNeverApplied(t *testing.T) {
 	t.Parallel()
 	m := founded(t, nil)
-	refused := do(t, m, with(1, 1, refusal("conflict")))
+	refused := do(t, m, with(1, 1, failedPlan("conflict")))
 	want(t, refused, fsmpb.Code_REFUSED)
 	late := with(1, 1, put("a", 0, 1, "one"))
 	again := do(t, m, late)
@@ -168,7 +168,7 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 		t.Fatal(r)
 	}
 	made := do(t, m, with(2, 1, put("b", 0, 1, "one")))
-	if r := do(t, m, with(2, 1, refusal("not_found"))); r.Code != fsmpb.Code_OK || r.Index != made.Index {
+	if r := do(t, m, with(2, 1, failedPlan("not_found"))); r.Code != fsmpb.Code_OK || r.Index != made.Index {
 		t.Fatal("the refusal of a change that was made: ", r)
 	}
 	restored := fsm.New(fsm.Options{})
@@ -182,14 +182,14 @@ func TestRefusedIsNeverApplied(t *testing.T) {
 }
 
 // Refusals never evict results, however many there are. The ids of old refusals expire.
-func TestSlowRefusalsPushOutNoResult(t *testing.T) {
+func TestSlowRefusalsEvictNoResult(t *testing.T) {
 	t.Parallel()
 	m := founded(t, &fsmpb.Settings{WindowEntries: 2})
 	made := do(t, m, with(1, 1, put("a", 0, 1, "one")))
 	const many = 1<<15 + 1
 	commands := make([][]byte, 0, many)
 	for i := range many {
-		c := refusal("denied")
+		c := failedPlan("denied")
 		c.WriteId = &fsmpb.WriteID{Id: binary.BigEndian.AppendUint64(make([]byte, 8), uint64(i)), Index: 2}
 		commands = append(commands, encode(t, c))
 	}

@@ -74,9 +74,9 @@ func TestWireFormOfCommands(t *testing.T) {
 	for over := range 2 {
 		either := func(reasons ...string) string { return reasons[over] }
 		many := func(n protowire.Number, limit int) []byte { return bytes.Repeat(nested(n), limit+over) }
-		refused(either("token is not 32 bytes", "too much resealed at once"), nested(27, many(1, fsm.MaxResealed)))
+		refused(either("token is not 32 bytes", "too much resealed at once"), nested(27, many(1, fsm.MaxResealRecords)))
 		refused(either("token is not 32 bytes", "too many version numbers"), nested(17, nested(1, nested(4, make([]byte, 11253+over)))))
-		for _, list := range [][]byte{many(3, fsm.MaxStaged), many(4, fsm.MaxStaged), nested(3, nested(1), many(10, fsm.MaxStaged-1))} {
+		for _, list := range [][]byte{many(3, fsm.MaxChunkRecords), many(4, fsm.MaxChunkRecords), nested(3, nested(1), many(10, fsm.MaxChunkRecords-1))} {
 			refused(either("id of a restore not 16 bytes, or no sequence", "too many records in a chunk"), nested(30, list))
 		}
 	}
@@ -85,7 +85,7 @@ func TestWireFormOfCommands(t *testing.T) {
 // Each kind of command has its own greatest length.
 func TestLengthOfCommands(t *testing.T) {
 	t.Parallel()
-	const small, keys, values = 256 << 10, 256<<10 + fsm.MaxKeyring, 256<<10 + fsm.MaxSecretValue
+	const small, keys, values = 256 << 10, 256<<10 + fsm.MaxKeyringBytes, 256<<10 + fsm.MaxSecretValue
 	m, b := founded(t, nil), make([]byte, values+1)
 	for _, c := range []struct {
 		op, inner protowire.Number
@@ -173,7 +173,7 @@ func TestLevelOfACommandCannotBeHidden(t *testing.T) {
 		slices.Concat(varint(1, fsm.Level+1), varint(1, 1)),
 		slices.Concat(unknownField, varint(1, fsm.Level+1)),
 	} {
-		if _, err := founded(t, nil).Apply(2, 1, [][]byte{b}); !errors.As(err, new(*fsm.ErrUnknownLevel)) {
+		if _, err := founded(t, nil).Apply(2, 1, [][]byte{b}); !errors.As(err, new(*fsm.UnknownLevelError)) {
 			t.Errorf("%x: %v", b, err)
 		}
 	}

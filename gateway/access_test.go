@@ -114,16 +114,16 @@ func TestAccess(t *testing.T) {
 		workload := g.control("/shop/web")
 		given, err := workload.Credentials(t.Context())
 		check(t, err)
-		if end := g.nexus.Source("/shop/web").Expiry(); given.Expiration.After(end) {
+		if end := g.nexus.IdentitySource("/shop/web").Expiry(); given.Expiration.After(end) {
 			t.Errorf("the credentials end at %s, the SVID at %s", given.Expiration, end)
 		}
 		session := g.with(aws.Credentials{AccessKeyID: given.AccessKeyID, SecretAccessKey: given.SecretAccessKey, SessionToken: given.SessionToken})
 		refused(t, read(session, "shared/a")(), "AccessDenied")
-		setPolicy(t, `{"Effect":"Allow","Principal":"arn:aws:iam:::spiffe/`+nodetest.Domain+`/shop/*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"}`)
+		setPolicy(t, `{"Effect":"Allow","Principal":"arn:aws:iam:::spiffe/`+nodetest.TrustDomain+`/shop/*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"}`)
 		check(t, read(session, "shared/a")())
-		g.put("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.Domain+"/shop/", "tenant", "acme", "right", "read")
+		g.put("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.TrustDomain+"/shop/", "tenant", "acme", "right", "read")
 		becomes(t, "", read(session, "private"))
-		g.put("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.Domain+"/shop/web", "tenant", "acme", "right", "read", "country", "mistyped")
+		g.put("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.TrustDomain+"/shop/web", "tenant", "acme", "right", "read", "country", "mistyped")
 		becomes(t, "AccessDenied", read(session, "private"))
 		g.put("sessions", "key", strings.Repeat("0f", 32))
 		becomes(t, "InvalidToken", read(session, "shared/a"))

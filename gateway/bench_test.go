@@ -78,7 +78,7 @@ func BenchmarkMemory(b *testing.B) {
 		b.Cleanup(server.Close)
 		r := w.describe("de-1")
 		r.Name, r.Region, r.Endpoint = name, name, server.URL
-		r.Authorities = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
+		r.CACertificates = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
 		w.declare(r)
 	}
 	g := w.newGateway().start(b)

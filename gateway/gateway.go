@@ -31,32 +31,32 @@ import (
 	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
-// lastSave is the longest time for saving the catalogue when the gateway stops.
-const lastSave = 10 * time.Second
+// finalBackupTimeout is the longest time for saving the catalogue when the gateway stops.
+const finalBackupTimeout = 10 * time.Second
 
 // gateway has the parts of one gateway.
 type gateway struct {
 	Config
-	log       *slog.Logger
-	identity  *identity.Source
-	secrets   *nexuscache.Source
-	recorder  *authz.Recorder
-	catalogue *catalog.Catalogue
-	stores    *blob.Stores
-	backup    *catalogbackup.Backup
-	fleet     *backendmanager.Fleet
+	log      *slog.Logger
+	identity *identity.Source
+	secrets  *nexuscache.Cache
+	recorder *authz.Auditor
+	catalog  *catalog.Catalog
+	blobs    *blob.Store
+	backup   *catalogbackup.Manager
+	backends *backendmanager.Manager
 }
 
 // Run runs a gateway until ctx ends. It logs to stderr. The line "gateway ready" means that it serves.
 func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
-	if err := c.check(); err != nil {
+	if err := c.validate(); err != nil {
 		return err
 	}
 	g := &gateway{Config: c}
 	if g.log, err = logs.New(stderr, c.LogLevel); err != nil {
 		return fmt.Errorf("--log-level %q: %w", c.LogLevel, err)
 	}
-	isGateway := identity.Gateway(c.TrustDomains...)
+	isGateway := identity.AuthorizeGateway(c.TrustDomains...)
 	if g.identity, err = identity.Open(ctx, identity.Options{Socket: c.Socket, Logger: g.log}); err != nil {
 		return err
 	}
@@ -64,12 +64,12 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	if isGateway(g.identity.ID()) != nil {
 		return fmt.Errorf("the gateway has the identity %s; register it as /spike/gateway in a domain of --trust-root", g.identity.ID())
 	}
-	nexus, err := client.New(client.Config{Addresses: c.Addresses, TLS: identity.TLS13(g.identity.Client(identity.Nexus(c.TrustDomains...)))})
+	nexus, err := client.New(client.Config{Addresses: c.NexusAddresses, TLS: identity.RequireTLS13(g.identity.Client(identity.AuthorizeNexus(c.TrustDomains...)))})
 	if err != nil {
 		return err
 	}
 	defer nexus.Close()
-	if g.secrets, err = nexuscache.Open(ctx, nexus, c.Prefix, g.log); err != nil {
+	if g.secrets, err = nexuscache.Open(ctx, nexus, c.SecretPrefix, g.log); err != nil {
 		return err
 	}
 	if err := durable.MkdirAll(c.DataDir); err != nil {
@@ -81,21 +81,21 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 		return err
 	}
 	defer records.Close()
-	g.recorder = authz.NewRecorder(records, g.secrets.Namespace())
+	g.recorder = authz.NewAuditor(records, g.secrets.NameHashKey())
 	defer g.recorder.Close()
-	if g.catalogue, err = g.openCatalogue(ctx); err != nil {
+	if g.catalog, err = g.openCatalog(ctx); err != nil {
 		return err
 	}
-	defer g.catalogue.Close()
-	g.stores = blob.New(g.catalogue.Origin(), c.Memory<<20, g.log)
-	defer g.stores.Close()
-	g.backup = &catalogbackup.Backup{Catalogue: g.catalogue, Stores: g.stores, Heads: g.secrets, Dir: c.DataDir, Log: g.log}
-	g.fleet = &backendmanager.Fleet{Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, Backup: g.backup, Log: g.log}
+	defer g.catalog.Close()
+	g.blobs = blob.New(g.catalog.Origin(), c.BufferMiB<<20, g.log)
+	defer g.blobs.Close()
+	g.backup = &catalogbackup.Manager{Catalog: g.catalog, Blobs: g.blobs, Manifests: g.secrets, TempDir: c.DataDir, Log: g.log}
+	g.backends = &backendmanager.Manager{Secrets: g.secrets, Catalog: g.catalog, Blobs: g.blobs, Backup: g.backup, Log: g.log}
 	return g.serve(ctx)
 }
 
-func (g *gateway) openCatalogue(ctx context.Context) (*catalog.Catalogue, error) {
-	switch url, err := g.secrets.Database(ctx); {
+func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
+	switch url, err := g.secrets.DatabaseURL(ctx); {
 	case err != nil:
 		return nil, err
 	case url != "":
@@ -106,16 +106,16 @@ func (g *gateway) openCatalogue(ctx context.Context) (*catalog.Catalogue, error)
 
 // prepare makes sure that the catalogue is the current one, and brings the stores into use.
 func (g *gateway) prepare(ctx context.Context) error {
-	if err := g.fleet.Refresh(ctx); err != nil {
+	if err := g.backends.Refresh(ctx); err != nil {
 		return err
 	}
 	err := g.backup.Open(ctx)
-	if errors.Is(err, catalogbackup.ErrMissing) && g.Restore {
+	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.Restore {
 		g.log.Info("restoring the catalogue from the stores")
-		err = errors.Join(g.backup.Restore(ctx, g.Abandon), g.fleet.Refresh(ctx))
+		err = errors.Join(g.backup.Restore(ctx, g.AbandonedLocks), g.backends.Refresh(ctx))
 	}
 	if err == nil {
-		g.fleet.ProbeNew(ctx)
+		g.backends.ProbeNewBackends(ctx)
 	}
 	return err
 }
@@ -123,7 +123,7 @@ func (g *gateway) prepare(ctx context.Context) error {
 // serve opens the ports before it prepares, so that a wrong setting cannot follow a restore.
 func (g *gateway) serve(ctx context.Context) error {
 	s3, err := s3api.Listen(s3api.Config{Listen: g.Listen, CertificateFile: g.CertificateFile, KeyFile: g.KeyFile, Region: g.Region,
-		Secrets: g.secrets, Catalogue: g.catalogue, Stores: g.stores, SaveCatalogue: g.backup.Save, Recorder: g.recorder, Log: g.log})
+		Secrets: g.secrets, Catalog: g.catalog, Blobs: g.blobs, FlushCatalogBackup: g.backup.Save, Auditor: g.recorder, Log: g.log})
 	if err != nil {
 		return err
 	}
@@ -141,12 +141,12 @@ func (g *gateway) serve(ctx context.Context) error {
 	if err := g.prepare(ctx); err != nil {
 		return err
 	}
-	operators := &adminapi.Server{Identity: g.identity, TrustDomains: g.TrustDomains, Stores: g.fleet, Status: g.status,
-		BeginSession: g.secrets.BeginSession, Recorder: g.recorder, Log: g.log}
-	work := &repair.Worker{Catalogue: g.catalogue, Stores: g.stores, Backup: g.backup, Budget: g.RepairBudget << 20, Samples: g.Samples, Log: g.log}
+	operators := &adminapi.Server{Identity: g.identity, TrustDomains: g.TrustDomains, Backends: g.backends, Status: g.status,
+		IssueCredentials: g.secrets.IssueCredentials, Auditor: g.recorder, Log: g.log}
+	work := &repair.Worker{Catalog: g.catalog, Blobs: g.blobs, Backup: g.backup, BytesPerSecond: g.RepairMiBPerSecond << 20, DailyVerifySamples: g.DailyVerifySamples, Log: g.log}
 
 	parts, running := errgroup.WithContext(ctx)
-	for _, run := range []func(context.Context){g.secrets.Run, g.fleet.Run, work.Run, watch.run} {
+	for _, run := range []func(context.Context){g.secrets.Run, g.backends.Run, work.Run, watch.runStatusRefresh} {
 		parts.Go(func() error { run(running); return nil })
 	}
 	parts.Go(func() error {
@@ -163,7 +163,7 @@ func (g *gateway) serve(ctx context.Context) error {
 		return err
 	}
 	// All requests have ended, so the backup gets their last changes.
-	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastSave)
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalBackupTimeout)
 	defer cancel()
 	if err := g.backup.Save(last); err != nil {
 		g.log.Error("the backup lacks the last changes; keep the catalogue", "error", err)
@@ -172,7 +172,7 @@ func (g *gateway) serve(ctx context.Context) error {
 }
 
 func (g *gateway) status(ctx context.Context) (objects.Status, error) {
-	s, err := g.fleet.Status(ctx)
+	s, err := g.backends.Status(ctx)
 	s.Alarms = slices.Concat(s.Alarms, g.backup.Alarms(), g.secrets.Alarms())
 	return s, err
 }

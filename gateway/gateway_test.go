@@ -241,8 +241,8 @@ func TestObjects(t *testing.T) {
 		files, err := filepath.Glob(filepath.Join(g.data, "audit", "*"))
 		check(t, errors.Join(err, expect(len(files) > 0, "there is no audit log")))
 		for name, s := range g.stores {
-			check(t, expect(!s.HasSeen(t, canary) && !s.HasSeen(t, "photos"), "%s has seen a name", name))
-			files = append(files, s.Files(t, blob.Backups)...)
+			check(t, expect(!s.AccessLogContains(t, canary) && !s.AccessLogContains(t, "photos"), "%s has seen a name", name))
+			files = append(files, s.Files(t, blob.BackupsFolder)...)
 		}
 		for _, file := range append(files, g.copies()...) {
 			if content, err := os.ReadFile(file); err != nil || bytes.Contains(content, []byte(canary)) {

@@ -218,7 +218,7 @@ func (h *history) runClient(stopped context.Context, id int, g *instance) {
 func TestHistory(t *testing.T) {
 	database, stores := testkit.StartPostgres(t), []string{"de-1", "de-2", "ch-1", "ch-2"}
 	w := newWorld(t, "de-2", "ch-1", "ch-2", "us-1")
-	w.put("database", "url", database.Database(t))
+	w.put("database", "url", database.CreateDatabase(t))
 	gateways := []*instance{w.newGateway().start(t), w.newGateway().start(t)}
 	g := gateways[0]
 	g.createBucket(t, "history")
@@ -233,8 +233,8 @@ func TestHistory(t *testing.T) {
 	for id := range 6 {
 		clients.Go(func() { h.runClient(stopped, id, gateways[id%2]) })
 	}
-	faults := []s3server.Fault{s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Full, s3server.Skewed,
-		s3server.Hang, s3server.HangInBody, s3server.Short, s3server.Flipped, s3server.Torn}
+	faults := []s3server.Fault{s3server.ResetBefore, s3server.ResetAfter, s3server.FailedAfter, s3server.Full, s3server.ClockSkewed,
+		s3server.Hang, s3server.HangInBody, s3server.ShortBody, s3server.FlippedBit, s3server.TruncatedBody}
 	for round, i := range rand.Perm(len(faults)) {
 		progress := func() {
 			until := h.answered.Load() + 15
@@ -259,7 +259,7 @@ func TestHistory(t *testing.T) {
 	w.heal()
 	stop()
 	clients.Wait()
-	await(t, g.control(nodetest.Role("operator")), "de-1", func(all objects.Status, _ objects.Store) bool { return all.Due == 0 })
+	await(t, g.control(nodetest.RolePath("operator")), "de-1", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 0 })
 	for _, key := range historyKeys {
 		_, ok := h.do(t.Context(), 6, g.as("reader"), request{key: key, kind: http.MethodGet})
 		check(t, expect(ok, "%s cannot be read after all faults have ended", key))

@@ -12,45 +12,45 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// statusEvery is the greatest age of what metrics and probes say about the catalogue.
-const statusEvery = 5 * time.Second
+// statusRefreshInterval is the greatest age of what metrics and probes say about the catalogue.
+const statusRefreshInterval = 5 * time.Second
 
-// collector is the port for metrics and probes. A scrape reads only memory.
-type collector struct {
+// metricsServer is the port for metrics and probes. A scrape reads only memory.
+type metricsServer struct {
 	g      *gateway
 	s3     *s3api.Server
-	port   *metrics.Server                // nil without --metrics-listen
+	server *metrics.Server                // nil without --metrics-listen
 	status atomic.Pointer[objects.Status] // nil while the catalogue does not answer
 }
 
-func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *collector, err error) {
-	m = &collector{g: g, s3: s3}
+func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *metricsServer, err error) {
+	m = &metricsServer{g: g, s3: s3}
 	if g.MetricsListen == "" {
 		return m, nil
 	}
-	m.port, err = metrics.Listen(g.MetricsListen, metrics.Config{Live: func() error { return nil }, Ready: m.ready, Collect: m.collect, Logger: g.log})
+	m.server, err = metrics.Listen(g.MetricsListen, metrics.Config{Live: func() error { return nil }, Ready: m.checkReady, Collect: m.collect, Logger: g.log})
 	if err == nil {
-		go m.port.Serve()
+		go m.server.Serve()
 	}
 	return m, err
 }
 
-func (m *collector) address() string {
-	if m.port == nil {
+func (m *metricsServer) address() string {
+	if m.server == nil {
 		return ""
 	}
-	return m.port.Address()
+	return m.server.Address()
 }
 
-func (m *collector) close() {
-	if m.port != nil {
-		m.port.Close()
+func (m *metricsServer) close() {
+	if m.server != nil {
+		m.server.Close()
 	}
 }
 
-func (m *collector) run(ctx context.Context) {
+func (m *metricsServer) runStatusRefresh(ctx context.Context) {
 	defer m.status.Store(nil)
-	for more := m.port != nil; more; more = wait.Sleep(ctx, statusEvery) {
+	for more := m.server != nil; more; more = wait.Sleep(ctx, statusRefreshInterval) {
 		if s, err := m.g.status(ctx); err == nil {
 			m.status.Store(&s)
 		} else {
@@ -59,25 +59,25 @@ func (m *collector) run(ctx context.Context) {
 	}
 }
 
-func (m *collector) ready() error {
+func (m *metricsServer) checkReady() error {
 	if m.status.Load() == nil {
 		return errors.New("no catalogue")
 	}
-	return m.g.secrets.Check()
+	return m.g.secrets.CheckFresh()
 }
 
-func (m *collector) collect(sink metrics.Sink) {
-	m.s3.Collect(sink)
-	sink.Flag("spike_gateway_ready", "Whether the gateway has its catalogue and its secrets.", m.ready() == nil)
+func (m *metricsServer) collect(sink metrics.Sink) {
+	m.s3.CollectMetrics(sink)
+	sink.BoolGauge("spike_gateway_ready", "Whether the gateway has its catalogue and its secrets.", m.checkReady() == nil)
 	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalogue's backup lacks.", m.g.backup.Lag().Seconds())
 	s := m.status.Load()
 	if s == nil {
 		return
 	}
 	sink.Gauge("spike_gateway_alarms", "Alarms that spikectl object store status shows.", float64(len(s.Alarms)))
-	sink.Gauge("spike_gateway_blobs_due", "Blobs that wait for a repair or a move.", float64(s.Due))
-	for _, store := range s.Stores {
-		sink.Flag("spike_gateway_store_good", "Whether the health of a store is good.", store.Health == "good", "store", store.Name)
+	sink.Gauge("spike_gateway_blobs_due", "Blobs that wait for a repair or a move.", float64(s.PendingRepairs))
+	for _, store := range s.Backends {
+		sink.BoolGauge("spike_gateway_store_good", "Whether the health of a store is good.", store.Health == "good", "store", store.Name)
 		sink.Gauge("spike_gateway_store_bytes", "Bytes of the copies in a store.", float64(store.Bytes), "store", store.Name)
 	}
 }

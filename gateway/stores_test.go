@@ -19,12 +19,12 @@ import (
 )
 
 // await waits until the status of a store is as wanted.
-func await(t *testing.T, c *objects.Client, name string, want func(objects.Status, objects.Store) bool) {
+func await(t *testing.T, c *objects.Client, name string, want func(objects.Status, objects.Backend) bool) {
 	t.Helper()
 	eventually(t, "the status of "+name, func() error {
 		s, err := c.Status(t.Context())
-		i := slices.IndexFunc(s.Stores, func(s objects.Store) bool { return s.Name == name })
-		return expect(i >= 0 && want(s, s.Stores[i]), "%+v, %v", s, err)
+		i := slices.IndexFunc(s.Backends, func(s objects.Backend) bool { return s.Name == name })
+		return expect(i >= 0 && want(s, s.Backends[i]), "%+v, %v", s, err)
 	})
 }
 
@@ -33,7 +33,7 @@ func TestStores(t *testing.T) {
 	t.Parallel()
 	g := newWorld(t, "de-2", "ch-1", "us-1").newGateway().start(t)
 	g.createBucket(t, "photos")
-	owner, control, body := g.as("owner"), g.control(nodetest.Role("operator")), bytesOf(300<<10)
+	owner, control, body := g.as("owner"), g.control(nodetest.RolePath("operator")), bytesOf(300<<10)
 	check(t, upload(owner, "photos", "first", body))
 	first := g.added(t, nil, 3)
 	five := func(in *s3.PutObjectInput) { in.StorageClass = "STANDARD_IA" }
@@ -45,9 +45,9 @@ func TestStores(t *testing.T) {
 		refused(t, upload(owner, "photos", "five", body, five), "SlowDown")
 		refused(t, errOf(download(owner, "photos", "three")), "NoSuchKey")
 		check(t, upload(owner, "photos", "two", body, func(in *s3.PutObjectInput) { in.StorageClass = "ONEZONE_IA" }))
-		await(t, control, "ch-1", func(all objects.Status, s objects.Store) bool { return s.Health == "full" && len(all.Alarms) > 0 })
+		await(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool { return s.Health == "full" && len(all.Alarms) > 0 })
 		g.heal()
-		await(t, control, "ch-1", func(_ objects.Status, s objects.Store) bool { return s.Health == "good" })
+		await(t, control, "ch-1", func(_ objects.Status, s objects.Backend) bool { return s.Health == "good" })
 	})
 
 	t.Run("ADamagedCopyIsReplaced", func(t *testing.T) {
@@ -57,7 +57,9 @@ func TestStores(t *testing.T) {
 		g.harm(unreadable, "de-2", "ch-1")
 		refused(t, errOf(download(owner, "photos", "first")), "SlowDown")
 		g.heal()
-		await(t, control, "de-1", func(all objects.Status, s objects.Store) bool { return all.Due == 0 && s.Health == "lying" })
+		await(t, control, "de-1", func(all objects.Status, s objects.Backend) bool {
+			return all.PendingRepairs == 0 && s.Health == "lying"
+		})
 		g.harm(unreadable, "de-2", "ch-1")
 		g.same(t, "photos", "first", body)
 	})
@@ -73,7 +75,7 @@ func TestStores(t *testing.T) {
 		moved.Country = "DE"
 		refused(t, errOf(control.Add(t.Context(), moved)), "conflict")
 		g.declare(moved)
-		await(t, control, "us-1", func(all objects.Status, _ objects.Store) bool {
+		await(t, control, "us-1", func(all objects.Status, _ objects.Backend) bool {
 			return strings.Contains(strings.Join(all.Alarms, " "), "on record")
 		})
 		check(t, upload(owner, "photos", "home", body)) // de-1 has lied, so us-1 would be preferred
@@ -83,12 +85,12 @@ func TestStores(t *testing.T) {
 	t.Run("ANewStoreIsProbed", func(t *testing.T) {
 		good := g.newStore("ch-2")
 		wrong := good
-		wrong.Secret = canary
+		wrong.SecretKey = canary
 		if _, err := control.Add(t.Context(), wrong); err == nil || !strings.Contains(err.Error(), "forbidden") || strings.Contains(err.Error(), canary) {
 			t.Errorf("wrong credentials: %v", err)
 		}
 		check(t, errOf(control.Add(t.Context(), good)))
-		await(t, control, "ch-2", func(_ objects.Status, s objects.Store) bool {
+		await(t, control, "ch-2", func(_ objects.Status, s objects.Backend) bool {
 			return s.State == "active" && len(s.Capabilities) == 4 && regexp.MustCompile(`^s3gw-[a-z2-7]{32}-providerch2$`).MatchString(s.Bucket)
 		})
 	})
@@ -98,7 +100,7 @@ func TestStores(t *testing.T) {
 		g.harm(s3server.Rule{Fault: s3server.ResetBefore}, "ch-1")
 		check(t, errOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-1"})))
 		refused(t, errOf(control.Drain(t.Context(), objects.DrainRequest{Name: "ch-2"})), "conflict")
-		await(t, control, "ch-1", func(_ objects.Status, s objects.Store) bool { return s.State == "drained" })
+		await(t, control, "ch-1", func(_ objects.Status, s objects.Backend) bool { return s.State == "drained" })
 		for range 2 {
 			check(t, errOf(control.Remove(t.Context(), objects.RemoveRequest{Name: "ch-1"})))
 		}
@@ -117,11 +119,11 @@ func TestStores(t *testing.T) {
 		check(t, errOf(control.Add(t.Context(), g.newStore("de-3"))))
 		g.harm(s3server.Rule{Fault: s3server.ResetBefore}, "de-3", "ch-1")
 		check(t, upload(owner, "photos", "five", body, five))
-		await(t, control, "de-3", func(all objects.Status, _ objects.Store) bool { return all.Due == 1 })
+		await(t, control, "de-3", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 1 })
 		g.harm(s3server.Rule{Fault: s3server.ResetBefore}, "ch-1")
-		await(t, control, "de-3", func(all objects.Status, s objects.Store) bool { return all.Due == 1 && s.Blobs == 1 })
+		await(t, control, "de-3", func(all objects.Status, s objects.Backend) bool { return all.PendingRepairs == 1 && s.Blobs == 1 })
 		g.heal()
-		await(t, control, "ch-1", func(all objects.Status, s objects.Store) bool { return all.Due == 0 && s.Blobs == 1 })
+		await(t, control, "ch-1", func(all objects.Status, s objects.Backend) bool { return all.PendingRepairs == 0 && s.Blobs == 1 })
 	})
 
 	t.Run("MetricsNameThem", func(t *testing.T) {
@@ -135,8 +137,8 @@ func TestStores(t *testing.T) {
 	g.checkResidency(t)
 }
 
-// TestCatalogue loses a catalogue, and restores it into PostgreSQL. Each case builds on those before it.
-func TestCatalogue(t *testing.T) {
+// TestCatalog loses a catalogue, and restores it into PostgreSQL. Each case builds on those before it.
+func TestCatalog(t *testing.T) {
 	t.Parallel()
 	database := testkit.StartPostgres(t)
 	w := newWorld(t, "de-2", "ch-1")
@@ -158,7 +160,7 @@ func TestCatalogue(t *testing.T) {
 		previous := g.start(t)
 		w.newGateway().refusesToStart(t, "--restore")
 		check(t, errOf(g.as("owner").DeleteBucket(t.Context(), &s3.DeleteBucketInput{Bucket: new("gone")})))
-		w.put("database", "url", database.Lossy(database.Database(t), "in-doubt"))
+		w.put("database", "url", database.DropCommitResponses(database.CreateDatabase(t), "in-doubt"))
 		g = w.newGateway("--restore").start(t)
 		refused(t, upload(g.as("owner"), "gone", "a", body), "NoSuchBucket")
 		g.same(t, "photos", "kept", body)

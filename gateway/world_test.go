@@ -52,8 +52,8 @@ func TestMain(m *testing.M) {
 const canary = testkit.Canary
 
 var (
-	check      = testkit.Check
-	bytesOf    = testkit.Bytes
+	check      = testkit.NoError
+	bytesOf    = testkit.RandomBytes
 	eventually = nodetest.Eventually
 )
 
@@ -62,15 +62,15 @@ type world struct {
 	t        testing.TB
 	nexus    *nodetest.Cluster
 	operator *client.Client
-	stores   map[string]*testkit.Store
+	stores   map[string]*testkit.Backend
 	spawner  *process.Spawner
 }
 
 // newWorld starts the store de-1 and the named ones.
 func newWorld(t testing.TB, stores ...string) *world {
-	w := &world{t: t, nexus: nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1}), stores: map[string]*testkit.Store{}, spawner: process.NewSpawner()}
+	w := &world{t: t, nexus: nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1}), stores: map[string]*testkit.Backend{}, spawner: process.NewSpawner()}
 	t.Cleanup(w.spawner.Close)
-	w.operator = w.nexus.Client(nodetest.Role("superuser"))
+	w.operator = w.nexus.Client(nodetest.RolePath("superuser"))
 	for _, name := range append(stores, "de-1") {
 		w.declare(w.newStore(name))
 	}
@@ -79,7 +79,7 @@ func newWorld(t testing.TB, stores ...string) *world {
 	w.key("reader", "acme", "read")
 	w.key("stranger", "other", "own")
 	_, err := w.operator.PutPolicy(t.Context(), types.Policy{Name: "gateway", Permissions: []string{"read", "list", "write"},
-		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.Domain + "/spike/gateway"},
+		SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.TrustDomain + "/spike/gateway"},
 		Path:     secret.Pattern{Kind: secret.Prefix, Text: "objects/"}})
 	check(t, err)
 	return w
@@ -87,19 +87,19 @@ func newWorld(t testing.TB, stores ...string) *world {
 
 // newStore starts a store that no gateway knows yet.
 func (w *world) newStore(name string) objects.AddRequest {
-	w.stores[name] = testkit.StartStore(w.t, name)
+	w.stores[name] = testkit.StartBackend(w.t, name)
 	return w.describe(name)
 }
 
 func (w *world) describe(name string) objects.AddRequest {
 	c := w.stores[name].Config
-	return objects.AddRequest{Name: name, Endpoint: c.Endpoint, Access: c.Access, Secret: c.Secret, Authorities: c.Authorities,
+	return objects.AddRequest{Name: name, Endpoint: c.Endpoint, AccessKey: c.AccessKeyID, SecretKey: c.SecretAccessKey, CACertificates: c.CACertsPEM,
 		Provider: c.Provider, Region: c.Region, Country: c.Country}
 }
 
 // declare writes the secret of a store.
 func (w *world) declare(r objects.AddRequest) {
-	w.put("stores/"+r.Name, "endpoint", r.Endpoint, "access", r.Access, "secret", r.Secret, "authorities", r.Authorities,
+	w.put("stores/"+r.Name, "endpoint", r.Endpoint, "access", r.AccessKey, "secret", r.SecretKey, "authorities", r.CACertificates,
 		"provider", r.Provider, "region", r.Region, "country", r.Country)
 }
 
@@ -137,9 +137,9 @@ func (w *world) key(id, tenant, right string) {
 func (w *world) harm(rule s3server.Rule, names ...string) {
 	for name, s := range w.stores {
 		if slices.Contains(names, name) {
-			s.Do(rule)
+			s.SetRules(rule)
 		} else {
-			s.Do()
+			s.SetRules()
 		}
 	}
 }
@@ -152,7 +152,7 @@ var unreadable = s3server.Rule{Fault: s3server.Internal, Method: "GET", Name: "/
 // copies returns the files of objects in all stores.
 func (w *world) copies() (paths []string) {
 	for _, s := range w.stores {
-		paths = append(paths, s.Files(w.t, blob.Objects)...)
+		paths = append(paths, s.Files(w.t, blob.ObjectsFolder)...)
 	}
 	return paths
 }
@@ -170,10 +170,10 @@ func (w *world) added(t testing.TB, before []string, n int) (paths []string) {
 // checkResidency looks into the stores' own logs of requests.
 func (w *world) checkResidency(t testing.TB) {
 	t.Helper()
-	if !w.stores["de-1"].HasSeen(t, "/objects/") || !w.stores["us-1"].HasSeen(t, "/probes/") {
+	if !w.stores["de-1"].AccessLogContains(t, "/objects/") || !w.stores["us-1"].AccessLogContains(t, "/probes/") {
 		t.Error("the logs of the stores show nothing")
 	}
-	if w.stores["us-1"].HasSeen(t, "/objects/") {
+	if w.stores["us-1"].AccessLogContains(t, "/objects/") {
 		t.Error("a blob went to a country that its lock forbids")
 	}
 }
@@ -192,7 +192,7 @@ func (w *world) newGateway(args ...string) *instance {
 	dir, certificates := w.t.TempDir(), filepath.Dir(w.stores["de-1"].CA)
 	g := &instance{world: w, data: filepath.Join(dir, "data"), base: w.stores["de-1"].Client(w.t).Options()}
 	g.child = &process.Child{Name: "gateway", Binary: os.Args[0], Spawner: w.spawner, LogFile: filepath.Join(dir, "log"), Env: []string{"SPIKE_GATEWAY_TEST_MAIN=1"},
-		Args: append(args, "--address", strings.Join(w.nexus.Addresses(), ","), "--trust-root", nodetest.Domain, "--socket", w.nexus.Socket("/spike/gateway"),
+		Args: append(args, "--address", strings.Join(w.nexus.Addresses(), ","), "--trust-root", nodetest.TrustDomain, "--socket", w.nexus.WorkloadSocket("/spike/gateway"),
 			"--data-dir", g.data, "--listen", "127.0.0.1:0", "--control-listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0",
 			"--tls-cert", filepath.Join(certificates, "cert.pem"), "--tls-key", filepath.Join(certificates, "key.pem"))}
 	w.t.Cleanup(func() {
@@ -209,7 +209,7 @@ func (g *instance) log() string {
 	return string(text)
 }
 
-func (g *instance) isRunning() bool { _, _, ok := g.child.Running(); return ok }
+func (g *instance) isRunning() bool { _, _, ok := g.child.PID(); return ok }
 
 var ready = regexp.MustCompile(`gateway ready.*?(127[0-9.:]+).*?(127[0-9.:]+).*?(127[0-9.:]+).*\n`)
 
@@ -223,7 +223,7 @@ func (g *instance) start(t testing.TB) *instance {
 		if found != nil {
 			g.ports.Store(new(found[1:]))
 		} else if !g.isRunning() {
-			t.Fatal(g.child.LastWords())
+			t.Fatal(g.child.LastLogLine())
 		}
 		return expect(found != nil, "not ready")
 	})
@@ -234,7 +234,7 @@ func (g *instance) start(t testing.TB) *instance {
 func (g *instance) ends(t testing.TB, message string) {
 	t.Helper()
 	eventually(t, "the gateway ends", func() error { return expect(!g.isRunning(), "it runs") })
-	if last := g.child.LastWords(); !strings.Contains(last, message) {
+	if last := g.child.LastLogLine(); !strings.Contains(last, message) {
 		t.Errorf("its last words lack %q: %s", message, last)
 	}
 }
@@ -282,7 +282,7 @@ func (g *instance) send(t testing.TB, id, request string, body io.Reader, header
 
 // control returns a client of the control port, for the identity with a path.
 func (g *instance) control(path string) *objects.Client {
-	c := objects.NewClient([]string{"https://" + (*g.ports.Load())[1]}, g.nexus.Source(path).Client(identity.Gateway(nodetest.Domain)))
+	c := objects.NewClient([]string{"https://" + (*g.ports.Load())[1]}, g.nexus.IdentitySource(path).Client(identity.AuthorizeGateway(nodetest.TrustDomain)))
 	g.t.Cleanup(c.Close)
 	return c
 }

@@ -25,7 +25,7 @@ func (s *Seal) OpenArchive(src io.Reader, context []byte) (io.Reader, error) {
 // ArchiveTag returns a MAC of the name of an archived object, under the newest archive key. Without
 // the key, a writer to the archive cannot invent names. Errors: ErrSealed, ErrTooLarge.
 func (s *Seal) ArchiveTag(name string) (tag [32]byte, err error) {
-	tag, _, err = s.mac(Archive, nil, []byte(name))
+	tag, _, err = s.mac(PurposeArchive, nil, []byte(name))
 	return tag, err
 }
 
@@ -39,34 +39,34 @@ func (s *Seal) IsArchiveTag(name string, tag []byte) (bool, error) {
 	}
 	defer k.release()
 	for id, e := range k.epochs {
-		if e.purpose != Archive {
+		if e.purpose != PurposeArchive {
 			continue
 		}
-		want, _, err := s.mac(Archive, id[:], []byte(name))
+		want, _, err := s.mac(PurposeArchive, id[:], []byte(name))
 		if err != nil {
 			return false, err
 		}
-		if len(tag) >= minTag && len(tag) <= len(want) && subtle.ConstantTimeCompare(want[:len(tag)], tag) == 1 {
+		if len(tag) >= minTagSize && len(tag) <= len(want) && subtle.ConstantTimeCompare(want[:len(tag)], tag) == 1 {
 			return true, nil
 		}
 	}
 	return false, nil
 }
 
-// minTag is the length of the shortest tag that is accepted.
-const minTag = 12
+// minTagSize is the length of the shortest tag that is accepted.
+const minTagSize = 12
 
-// Reinstate makes a keyring for a cluster that begins again from an archive. It is the keyring of
+// ReactivateArchivedKeys makes a keyring for a cluster that begins again from an archive. It is the keyring of
 // st, with the archived keys moved back among the keys that decrypt. The records of an older state
 // may need them. When the cluster serves, it encrypts the records under retired keys again, and
 // archives those keys again.
 //
-// The keys in use must be of st's share set. This process does not use the new keyring until Follow
-// gets a state that has it. Errors: ErrNotInitialised, ErrSealed, ErrStaleState, ErrKeyring,
+// The keys in use must be of st's share set. This process does not use the new keyring until ReloadKeyring
+// gets a state that has it. Errors: ErrNotInitialized, ErrSealed, ErrStaleState, ErrKeyringDecrypt,
 // ErrTooLarge.
-func (s *Seal) Reinstate(st State) (keyring []byte, epochs []Epoch, err error) {
+func (s *Seal) ReactivateArchivedKeys(st State) (keyring []byte, epochs []Epoch, err error) {
 	if st.Committed == nil {
-		return nil, nil, ErrNotInitialised
+		return nil, nil, ErrNotInitialized
 	}
 	k, err := s.acquire()
 	if err != nil {
@@ -82,7 +82,7 @@ func (s *Seal) Reinstate(st State) (keyring []byte, epochs []Epoch, err error) {
 	}
 	defer wipeKeyring(ring)
 	for _, r := range ring.GetArchived() {
-		live := ringOf(&ring.Rings, Purpose(r.GetPurpose()))
+		live := ringForPurpose(&ring.Rings, Purpose(r.GetPurpose()))
 		retired := slices.Concat(live.Epochs[1:], r.GetEpochs())
 		slices.SortStableFunc(retired, func(a, b *sealpb.Epoch) int { return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano) })
 		live.Epochs = append(live.Epochs[:1:1], retired...)
@@ -92,7 +92,7 @@ func (s *Seal) Reinstate(st State) (keyring []byte, epochs []Epoch, err error) {
 	if keyring, err = sealKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, ring); err != nil {
 		return nil, nil, err
 	}
-	if len(keyring) > maxReplicated {
+	if len(keyring) > maxReplicatedKeyringBytes {
 		return nil, nil, ErrTooLarge
 	}
 	opened, err := openKeyring(k.root.Bytes(), st.Cluster, st.Committed.ID, keyring)
@@ -103,13 +103,13 @@ func (s *Seal) Reinstate(st State) (keyring []byte, epochs []Epoch, err error) {
 	return keyring, epochs, nil
 }
 
-// Reinstated returns a separate Seal that uses the keyring that Reinstate makes from st. A process
+// WithArchivedKeys returns a separate Seal that uses the keyring that ReactivateArchivedKeys makes from st. A process
 // that serves uses it to read an archive, because its own keys may not open older records. Lock of
 // s locks the new Seal too. The caller locks it when it has finished. The returned state is st with
-// the new keyring. Errors: as Reinstate.
-func (s *Seal) Reinstated(st State) (*Seal, State, error) {
-	ticket := s.ticket()
-	keyring, epochs, err := s.Reinstate(st)
+// the new keyring. Errors: as ReactivateArchivedKeys.
+func (s *Seal) WithArchivedKeys(st State) (*Seal, State, error) {
+	ticket := s.lockGeneration()
+	keyring, epochs, err := s.ReactivateArchivedKeys(st)
 	if err != nil {
 		return nil, st, err
 	}
@@ -122,21 +122,21 @@ func (s *Seal) Reinstated(st State) (*Seal, State, error) {
 		return nil, st, ErrStaleState
 	}
 	st.Keyring, st.Epochs = keyring, epochs
-	fresh, err := newKeys(k.copyRoot(), st, s.cfg.encryptCap)
+	fresh, err := newKeySet(k.copyRoot(), st, s.cfg.maxEncryptions)
 	if err != nil {
 		return nil, st, err
 	}
-	r := &Seal{cfg: s.cfg, log: slog.New(slog.DiscardHandler), from: s}
+	r := &Seal{cfg: s.cfg, log: slog.New(slog.DiscardHandler), parent: s}
 	r.keys.Store(fresh)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.locks != ticket {
+	if s.lockCount != ticket {
 		fresh.release()
 		return nil, st, ErrSealed
 	}
-	if s.lent == nil {
-		s.lent = make(map[*Seal]struct{})
+	if s.children == nil {
+		s.children = make(map[*Seal]struct{})
 	}
-	s.lent[r] = struct{}{}
+	s.children[r] = struct{}{}
 	return r, st, nil
 }

@@ -16,7 +16,7 @@ func TestArchiveStreams(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	other := w.peer(t)
-	plain := random(3*seal.StreamChunk + 5)
+	plain := random(3*seal.StreamChunkSize + 5)
 	var out bytes.Buffer
 	stream, err := w.first.ArchiveStream(&out, []byte("context"))
 	if err != nil {
@@ -28,10 +28,10 @@ func TestArchiveStreams(t *testing.T) {
 	if err := stream.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.first.Rotate(ctx, w.ledger, seal.Rotatable); err != nil {
+	if err := w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes); err != nil {
 		t.Fatal(err)
 	}
-	if err := other.Follow(w.now()); err != nil {
+	if err := other.ReloadKeyring(w.now()); err != nil {
 		t.Fatal(err)
 	}
 	open := func(context string, sealed []byte) ([]byte, error) {
@@ -45,16 +45,16 @@ func TestArchiveStreams(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, context := range []string{"", "another", "context and more"} {
-		if _, err := open(context, out.Bytes()); !errors.Is(err, seal.ErrOpen) {
+		if _, err := open(context, out.Bytes()); !errors.Is(err, seal.ErrDecrypt) {
 			t.Errorf("with the context %q: %v", context, err)
 		}
 	}
-	if _, err := openStream(w.first, out.Bytes()); !errors.Is(err, seal.ErrOpen) {
+	if _, err := openStream(w.first, out.Bytes()); !errors.Is(err, seal.ErrDecrypt) {
 		t.Errorf("as a stream of the cipher API: %v", err)
 	}
 	asArchive := sealStream(t, w.first, plain)
 	asArchive[0] = out.Bytes()[0]
-	if _, err := open("", asArchive); !errors.Is(err, seal.ErrOpen) {
+	if _, err := open("", asArchive); !errors.Is(err, seal.ErrDecrypt) {
 		t.Errorf("a stream of the cipher API as an archive: %v", err)
 	}
 	w.first.Lock()
@@ -64,13 +64,13 @@ func TestArchiveStreams(t *testing.T) {
 }
 
 // Records of an older state decrypt again, although the live peers have archived their key.
-func TestReinstate(t *testing.T) {
+func TestReactivateArchivedKeys(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	aad := seal.AAD{Kind: "value", Version: 1}
 	var records [][]byte
 	for range 3 {
-		record, err := w.first.Encrypt(seal.Data, aad, []byte("x"))
+		record, err := w.first.Encrypt(seal.PurposeData, aad, []byte("x"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -79,57 +79,57 @@ func TestReinstate(t *testing.T) {
 	}
 	peer := w.peer(t) // never had the archived keys
 	for _, r := range records {
-		if _, err := peer.Decrypt(seal.Data, aad, r); !errors.Is(err, seal.ErrOpen) {
+		if _, err := peer.Decrypt(seal.PurposeData, aad, r); !errors.Is(err, seal.ErrDecrypt) {
 			t.Fatal("an archived key is live:", err)
 		}
 	}
 	st := w.now()
-	keyring, epochs, err := peer.Reinstate(st)
+	keyring, epochs, err := peer.ReactivateArchivedKeys(st)
 	if err != nil {
 		t.Fatal(err)
 	}
-	current, err := peer.Epoch(seal.Data)
+	current, err := peer.Epoch(seal.PurposeData)
 	if err != nil {
 		t.Fatal(err)
 	}
 	// In a separate Seal, the archived keys work beside the live ones. They are dropped together
 	// with them.
 	other := w.peer(t)
-	reader, with, err := other.Reinstated(st)
+	reader, with, err := other.WithArchivedKeys(st)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, r := range records {
-		if _, err := reader.Decrypt(seal.Data, aad, r); err != nil {
+		if _, err := reader.Decrypt(seal.PurposeData, aad, r); err != nil {
 			t.Error(err)
 		}
-		if _, err := other.Decrypt(seal.Data, aad, r); !errors.Is(err, seal.ErrOpen) {
+		if _, err := other.Decrypt(seal.PurposeData, aad, r); !errors.Is(err, seal.ErrDecrypt) {
 			t.Error("an archived key is live:", err)
 		}
 	}
 	if len(with.Epochs) != len(st.Epochs) || bytes.Equal(with.Keyring, st.Keyring) {
 		t.Error("not the state with another keyring")
 	}
-	if other.Lock(); !reader.Sealed() {
+	if other.Lock(); !reader.IsSealed() {
 		t.Error("a seal left the keys of a restore")
 	}
 	st.Keyring, st.Epochs = keyring, epochs
-	if err := peer.Follow(st); err != nil {
+	if err := peer.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
 	for _, r := range records {
-		if _, err := peer.Decrypt(seal.Data, aad, r); err != nil {
+		if _, err := peer.Decrypt(seal.PurposeData, aad, r); err != nil {
 			t.Error(err)
 		}
 	}
-	if now, err := peer.Epoch(seal.Data); err != nil || !bytes.Equal(now, current) {
+	if now, err := peer.Epoch(seal.PurposeData); err != nil || !bytes.Equal(now, current) {
 		t.Error("another key is current", err)
 	}
-	if retired, err := peer.RetiredEpochs(seal.Data); err != nil || len(retired) != 3 {
+	if retired, err := peer.RetiredEpochs(seal.PurposeData); err != nil || len(retired) != 3 {
 		t.Errorf("%d retired keys, %v", len(retired), err)
 	}
 	peer.Lock()
-	if _, _, err := peer.Reinstate(st); !errors.Is(err, seal.ErrSealed) {
+	if _, _, err := peer.ReactivateArchivedKeys(st); !errors.Is(err, seal.ErrSealed) {
 		t.Error(err)
 	}
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/erase"
 )
 
-// auditName separates the names in audit records from all other ciphertexts.
-var auditName = AAD{Kind: "audit-name"}
+// auditNameAAD separates the names in audit records from all other ciphertexts.
+var auditNameAAD = AAD{Kind: "audit-name"}
 
 // EncryptName returns a path as an audit record keeps it: encrypted under the audit-path key, in
 // base64url. Equal paths may have equal results. Errors: ErrSealed, ErrTooLarge.
@@ -25,24 +25,24 @@ func (s *Seal) EncryptName(path string) (string, error) {
 	var sealed []byte
 	erase.Do(func() { // the copies of the path must not outlive the keys
 		name = strings.Clone(path)
-		sealed, err = s.Encrypt(AuditPath, auditName, []byte(path))
+		sealed, err = s.Encrypt(PurposeAuditPath, auditNameAAD, []byte(path))
 	})
 	if err != nil {
 		return "", err
 	}
 	text := base64.RawURLEncoding.EncodeToString(sealed)
-	if len(name) <= maxHashed {
+	if len(name) <= maxCachedNameLen {
 		k.names.put(name, text)
 	}
 	return text, nil
 }
 
-// DecryptName returns the path of a result of EncryptName. Errors: ErrSealed, ErrOpen.
+// DecryptName returns the path of a result of EncryptName. Errors: ErrSealed, ErrDecrypt.
 func (s *Seal) DecryptName(text string) (string, error) {
 	sealed, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil {
-		return "", ErrOpen
+		return "", ErrDecrypt
 	}
-	path, err := s.Decrypt(AuditPath, auditName, sealed)
+	path, err := s.Decrypt(PurposeAuditPath, auditNameAAD, sealed)
 	return string(path), err
 }

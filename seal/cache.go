@@ -5,14 +5,14 @@ import "sync"
 // cache holds at most a number of values that can be computed again. When it is full, any entry makes
 // room for the next one: an entry in use returns soon.
 type cache[K comparable, V any] struct {
-	most int
+	capacity int
 
 	mu      sync.RWMutex // guards entries
 	entries map[K]V
 }
 
 func newCache[K comparable, V any](most int) *cache[K, V] {
-	return &cache[K, V]{most: most, entries: make(map[K]V)}
+	return &cache[K, V]{capacity: most, entries: make(map[K]V)}
 }
 
 func (c *cache[K, V]) get(key K) (value V, ok bool) {
@@ -25,7 +25,7 @@ func (c *cache[K, V]) get(key K) (value V, ok bool) {
 func (c *cache[K, V]) put(key K, value V) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.entries) >= c.most {
+	if len(c.entries) >= c.capacity {
 		for old := range c.entries {
 			delete(c.entries, old)
 			break

@@ -21,7 +21,7 @@ var errCrash = errors.New("crash")
 
 // After a failure at any step of an initialisation, a second run on a new process completes it.
 // Then any process can unseal.
-func TestInitialiseCrashesAnywhere(t *testing.T) {
+func TestInitializeCrashesAnywhere(t *testing.T) {
 	t.Parallel()
 	lose := func() error { return errCrash }
 	steps := map[string]func(*ledger, keepers){
@@ -42,9 +42,9 @@ func TestInitialiseCrashesAnywhere(t *testing.T) {
 			l, ks := newLedger(), newKeepers(3)
 			breakIt(l, ks)
 			first := seal.New(seal.Config{Logger: quiet})
-			err := first.Initialise(t.Context(), l, seal.Split{Keepers: ks.all(), Shares: 3, Threshold: 2})
-			if (err == nil) == first.Sealed() {
-				t.Fatalf("error %v, sealed %v", err, first.Sealed())
+			err := first.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2})
+			if (err == nil) == first.IsSealed() {
+				t.Fatalf("error %v, sealed %v", err, first.IsSealed())
 			}
 			if err != nil && l.now().Committed != nil {
 				t.Fatalf("committed, and yet: %v", err)
@@ -55,8 +55,8 @@ func TestInitialiseCrashesAnywhere(t *testing.T) {
 			each(ks, func(k *memKeeper) { k.fault(faults{}) })
 			second := seal.New(seal.Config{Logger: quiet})
 			defer second.Lock()
-			switch err := second.Initialise(t.Context(), l, seal.Split{Keepers: ks.all(), Shares: 3, Threshold: 2}); {
-			case errors.Is(err, seal.ErrAlreadyInitialised):
+			switch err := second.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); {
+			case errors.Is(err, seal.ErrAlreadyInitialized):
 			case err != nil:
 				t.Fatal(err)
 			}
@@ -84,16 +84,16 @@ func each(ks keepers, f func(*memKeeper)) {
 	}
 }
 
-// If a commit has an unknown outcome and the state cannot be read, Initialise returns an error, and
+// If a commit has an unknown outcome and the state cannot be read, Initialize returns an error, and
 // the process stays sealed. The log then decides.
-func TestInitialiseUnknownCommit(t *testing.T) {
+func TestInitializeUnknownCommit(t *testing.T) {
 	t.Parallel()
 	l, ks := newLedger(), newKeepers(3)
 	ctx, cancel := context.WithCancel(t.Context())
 	l.afterCommit = func() error { cancel(); return context.Canceled }
 	s := seal.New(seal.Config{Logger: quiet})
-	if err := s.Initialise(ctx, cancelled{l}, seal.Split{Keepers: ks.all(), Shares: 3, Threshold: 2}); err == nil || !s.Sealed() {
-		t.Fatalf("error %v, sealed %v", err, s.Sealed())
+	if err := s.Initialize(ctx, canceled{l}, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); err == nil || !s.IsSealed() {
+		t.Fatalf("error %v, sealed %v", err, s.IsSealed())
 	}
 	if _, err := s.Unseal(t.Context(), l.now(), ks.all()); err != nil {
 		t.Fatal(err)
@@ -101,17 +101,17 @@ func TestInitialiseUnknownCommit(t *testing.T) {
 	s.Lock()
 }
 
-// cancelled is a ledger that fails after its context has ended.
-type cancelled struct{ *ledger }
+// canceled is a ledger that fails after its context has ended.
+type canceled struct{ *ledger }
 
-func (c cancelled) State(ctx context.Context) (seal.State, error) {
+func (c canceled) State(ctx context.Context) (seal.State, error) {
 	if ctx.Err() != nil {
 		return seal.State{}, ctx.Err()
 	}
 	return c.ledger.State(ctx)
 }
 
-func TestTwoInitialiseAtOnce(t *testing.T) {
+func TestTwoInitializeAtOnce(t *testing.T) {
 	t.Parallel()
 	for range 20 {
 		l, ks := newLedger(), newKeepers(3)
@@ -121,7 +121,7 @@ func TestTwoInitialiseAtOnce(t *testing.T) {
 		for i := range seals {
 			seals[i] = seal.New(seal.Config{Logger: quiet})
 			wg.Go(func() {
-				errs[i] = seals[i].Initialise(context.Background(), l, seal.Split{Keepers: ks.all(), Shares: 3, Threshold: 2})
+				errs[i] = seals[i].Initialize(context.Background(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2})
 			})
 		}
 		wg.Wait()
@@ -130,11 +130,11 @@ func TestTwoInitialiseAtOnce(t *testing.T) {
 			switch {
 			case err == nil:
 				won++
-			case !errors.Is(err, seal.ErrSuperseded) && !errors.Is(err, seal.ErrAlreadyInitialised):
+			case !errors.Is(err, seal.ErrSuperseded) && !errors.Is(err, seal.ErrAlreadyInitialized):
 				t.Fatal(err)
 			}
-			if (err == nil) == seals[i].Sealed() {
-				t.Fatalf("error %v, sealed %v", err, seals[i].Sealed())
+			if (err == nil) == seals[i].IsSealed() {
+				t.Fatalf("error %v, sealed %v", err, seals[i].IsSealed())
 			}
 		}
 		if won != 1 {
@@ -150,24 +150,24 @@ func TestTwoInitialiseAtOnce(t *testing.T) {
 	}
 }
 
-// TestOvertakenWhilePlacing has another initialisation win between the placing of a share and its
+// TestInitializeSupersededWhilePlacingShares has another initialisation win between the placing of a share and its
 // proof. The Keeper has dropped the share by then. The error must not blame the Keeper, or say that
 // nothing is committed.
-func TestOvertakenWhilePlacing(t *testing.T) {
+func TestInitializeSupersededWhilePlacingShares(t *testing.T) {
 	t.Parallel()
 	l, ks := newLedger(), newKeepers(3)
 	winner, loser := seal.New(seal.Config{Logger: quiet}), seal.New(seal.Config{Logger: quiet})
 	defer winner.Lock()
-	split := seal.Split{Keepers: ks.all(), Shares: 3, Threshold: 2}
+	split := seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}
 	overtaken := split
 	overtaken.Keepers = ks.all()
 	overtaken.Keepers[1] = overtaking{ks[1], func() {
-		if err := winner.Initialise(t.Context(), l, split); err != nil {
+		if err := winner.Initialize(t.Context(), l, split); err != nil {
 			t.Error(err)
 		}
 	}}
-	if err := loser.Initialise(t.Context(), l, overtaken); !errors.Is(err, seal.ErrSuperseded) || !loser.Sealed() {
-		t.Fatalf("error %v, sealed %v", err, loser.Sealed())
+	if err := loser.Initialize(t.Context(), l, overtaken); !errors.Is(err, seal.ErrSuperseded) || !loser.IsSealed() {
+		t.Fatalf("error %v, sealed %v", err, loser.IsSealed())
 	}
 }
 
@@ -177,13 +177,13 @@ type overtaking struct {
 	placed func()
 }
 
-func (k overtaking) Place(ctx context.Context, s seal.Slot, share []byte) error {
+func (k overtaking) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
 	err := k.memKeeper.Place(ctx, s, share)
 	k.placed()
 	return err
 }
 
-func TestInitialiseRefuses(t *testing.T) {
+func TestInitializeRefuses(t *testing.T) {
 	t.Parallel()
 	ks := newKeepers(3)
 	twice := []seal.Keeper{ks[0], ks[1], ks[1]}
@@ -203,13 +203,13 @@ func TestInitialiseRefuses(t *testing.T) {
 		"a Keeper unnamed":     {[]seal.Keeper{&memKeeper{}}, 1, 1},
 	} {
 		l := newLedger()
-		if err := s.Initialise(t.Context(), l, seal.Split{Keepers: c.keepers, Shares: c.n, Threshold: c.t}); !errors.Is(err, seal.ErrShareSet) || l.now().Pending != nil {
+		if err := s.Initialize(t.Context(), l, seal.SplitOptions{Keepers: c.keepers, Shares: c.n, Threshold: c.t}); !errors.Is(err, seal.ErrInvalidShareSet) || l.now().Pending != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	l := newLedger()
 	l.state.Sealed = true
-	if err := s.Initialise(t.Context(), l, seal.Split{Keepers: ks.all(), Shares: 3, Threshold: 2}); !errors.Is(err, seal.ErrOperatorSealed) {
+	if err := s.Initialize(t.Context(), l, seal.SplitOptions{Keepers: ks.all(), Shares: 3, Threshold: 2}); !errors.Is(err, seal.ErrOperatorSealed) {
 		t.Errorf("sealed by an operator: %v", err)
 	}
 }
@@ -219,27 +219,27 @@ func TestUnsealAmongBadKeepers(t *testing.T) {
 	w := newWorld(t, 7, 2)
 	w.keepers[0].fault(faults{corrupt: true})
 	w.keepers[1].restart()
-	w.keepers[2].fault(faults{fetchErr: seal.ErrOtherSet})
-	w.keepers[3].fault(faults{fetchErr: fmt.Errorf("wrapped: %w", seal.ErrForeignSet)})
+	w.keepers[2].fault(faults{fetchErr: seal.ErrOtherShareSet})
+	w.keepers[3].fault(faults{fetchErr: fmt.Errorf("wrapped: %w", seal.ErrOtherCluster)})
 	w.keepers[4].fault(faults{silent: true})
-	stranger := &memKeeper{name: "keeper-99", shares: map[seal.Slot][]byte{}}
+	stranger := &memKeeper{name: "keeper-99", shares: map[seal.ShareRef][]byte{}}
 	s := seal.New(seal.Config{Logger: quiet, KeeperTimeout: 500 * time.Millisecond})
 	defer s.Lock()
 
 	// With one good share, every Keeper is waited for, and the reports name each fault.
-	w.keepers[6].fault(faults{fetchErr: seal.ErrStale})
+	w.keepers[6].fault(faults{fetchErr: seal.ErrStaleRequest})
 	reports, err := s.Unseal(t.Context(), w.now(), append(w.all(), stranger))
-	var few *seal.NotEnoughError
+	var few *seal.NotEnoughSharesError
 	if !errors.As(err, &few) || few.Good != 1 || few.Needed != 2 {
 		t.Fatal(err)
 	}
-	want := map[string]seal.Health{"keeper-1": seal.Wrong, "keeper-2": seal.Empty, "keeper-3": seal.Stale, "keeper-4": seal.Foreign,
-		"keeper-5": seal.Unreachable, "keeper-6": seal.Good, "keeper-7": seal.Stale, "keeper-99": seal.Foreign}
+	want := map[string]seal.Health{"keeper-1": seal.HealthWrongShare, "keeper-2": seal.HealthEmpty, "keeper-3": seal.HealthStale, "keeper-4": seal.HealthForeign,
+		"keeper-5": seal.HealthUnreachable, "keeper-6": seal.HealthGood, "keeper-7": seal.HealthStale, "keeper-99": seal.HealthForeign}
 	if got := health(reports); fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Fatalf("got %v\nwant %v", got, want)
 	}
 	for name, h := range want {
-		if h != seal.Good && !strings.Contains(err.Error(), name+" is "+string(h)) {
+		if h != seal.HealthGood && !strings.Contains(err.Error(), name+" is "+string(h)) {
 			t.Errorf("the error does not say that %s is %s: %v", name, h, err)
 		}
 	}
@@ -262,7 +262,7 @@ func TestUnsealDespiteAKeeperThatHangs(t *testing.T) {
 	defer close(hang.go_)
 	s := seal.New(seal.Config{Logger: quiet, KeeperTimeout: 100 * time.Millisecond})
 	reports, err := s.Unseal(t.Context(), w.now(), []seal.Keeper{hang, w.keepers[1]})
-	if err == nil || health(reports)["keeper-1"] != seal.Unreachable {
+	if err == nil || health(reports)["keeper-1"] != seal.HealthUnreachable {
 		t.Fatal(err, reports)
 	}
 }
@@ -284,18 +284,18 @@ func TestUnsealRefuses(t *testing.T) {
 		st   seal.State
 		want error
 	}{
-		"not initialised":       {seal.State{}, seal.ErrNotInitialised},
+		"not initialised":       {seal.State{}, seal.ErrNotInitialized},
 		"operator sealed":       {with(func(s *seal.State) { s.Sealed = true }), seal.ErrOperatorSealed},
-		"impossible set":        {with(func(s *seal.State) { s.Committed.Threshold = 9 }), seal.ErrShareSet},
-		"altered keyring":       {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyring},
-		"foreign keyring":       {with(func(s *seal.State) { s.Keyring = foreign.now().Keyring }), seal.ErrKeyring},
-		"no keyring":            {with(func(s *seal.State) { s.Keyring = nil }), seal.ErrKeyring},
-		"lowered threshold":     {with(func(s *seal.State) { s.Committed.Threshold = 1 }), seal.ErrRoot},
-		"one false fingerprint": {with(func(s *seal.State) { s.Committed.Fingerprints[2] = [32]byte{} }), seal.ErrRoot},
+		"impossible set":        {with(func(s *seal.State) { s.Committed.Threshold = 9 }), seal.ErrInvalidShareSet},
+		"altered keyring":       {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
+		"foreign keyring":       {with(func(s *seal.State) { s.Keyring = foreign.now().Keyring }), seal.ErrKeyringDecrypt},
+		"no keyring":            {with(func(s *seal.State) { s.Keyring = nil }), seal.ErrKeyringDecrypt},
+		"lowered threshold":     {with(func(s *seal.State) { s.Committed.Threshold = 1 }), seal.ErrRootKeyMismatch},
+		"one false fingerprint": {with(func(s *seal.State) { s.Committed.Fingerprints[2] = [32]byte{} }), seal.ErrRootKeyMismatch},
 	} {
 		s := seal.New(seal.Config{Logger: quiet})
-		if _, err := s.Unseal(t.Context(), c.st, w.all()); !errors.Is(err, c.want) || !s.Sealed() {
-			t.Errorf("%s: %v, sealed %v", name, err, s.Sealed())
+		if _, err := s.Unseal(t.Context(), c.st, w.all()); !errors.Is(err, c.want) || !s.IsSealed() {
+			t.Errorf("%s: %v, sealed %v", name, err, s.IsSealed())
 		}
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -311,25 +311,25 @@ func TestInspectAndRefill(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 6, 3)
 	st := w.now()
-	before, err := w.first.Recovery(st)
+	before, err := w.first.RecoveryShares(st)
 	if err != nil {
 		t.Fatal(err)
 	}
 	w.keepers[0].restart()
 	w.keepers[1].restart()
-	if err := w.keepers[1].Place(t.Context(), seal.Slot{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2}, make([]byte, 32)); err != nil {
+	if err := w.keepers[1].Place(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: [16]byte{9}, Index: 2}, make([]byte, 32)); err != nil {
 		t.Fatal(err)
 	}
-	wrong := seal.Slot{Cluster: st.Cluster, Set: st.Committed.ID, Index: 3}
+	wrong := seal.ShareRef{Cluster: st.Cluster, Set: st.Committed.ID, Index: 3}
 	if err := w.keepers[2].Place(t.Context(), wrong, bytes.Repeat([]byte{7}, 32)); err != nil {
 		t.Fatal(err)
 	}
-	w.keepers[3].fault(faults{fetchErr: seal.ErrForeignSet})
+	w.keepers[3].fault(faults{fetchErr: seal.ErrOtherCluster})
 	w.keepers[4].fault(faults{fetchErr: errors.New("no route to host")})
 	given := w.all()[:5] // this peer has no address for the sixth Keeper
 
-	want := map[string]seal.Health{"keeper-1": seal.Empty, "keeper-2": seal.Stale, "keeper-3": seal.Wrong,
-		"keeper-4": seal.Foreign, "keeper-5": seal.Unreachable, "keeper-6": seal.Unreachable}
+	want := map[string]seal.Health{"keeper-1": seal.HealthEmpty, "keeper-2": seal.HealthStale, "keeper-3": seal.HealthWrongShare,
+		"keeper-4": seal.HealthForeign, "keeper-5": seal.HealthUnreachable, "keeper-6": seal.HealthUnreachable}
 	for range 2 {
 		reports, err := w.first.Inspect(t.Context(), st, given)
 		if err != nil || fmt.Sprint(health(reports)) != fmt.Sprint(want) {
@@ -341,12 +341,12 @@ func TestInspectAndRefill(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, r := range reports {
-		if r.Index != i+1 || r.Refilled != (i < 3) || (i < 3) != (r.Health == seal.Good) {
+		if r.Index != i+1 || r.Refilled != (i < 3) || (i < 3) != (r.Health == seal.HealthGood) {
 			t.Errorf("%+v", r)
 		}
 	}
 	for i := range 3 {
-		got, err := w.keepers[i].Fetch(t.Context(), seal.Slot{Cluster: st.Cluster, Set: st.Committed.ID, Index: i + 1})
+		got, err := w.keepers[i].Fetch(t.Context(), seal.ShareRef{Cluster: st.Cluster, Set: st.Committed.ID, Index: i + 1})
 		if err != nil || !bytes.Equal(got, before[i].Bytes[:]) {
 			t.Errorf("keeper %d holds another share than before: %v", i+1, err)
 		}
@@ -355,16 +355,16 @@ func TestInspectAndRefill(t *testing.T) {
 	if _, err := w.first.Refill(t.Context(), other, given); !errors.Is(err, seal.ErrStaleState) {
 		t.Errorf("another set: %v", err)
 	}
-	if _, err := w.first.Recovery(other); !errors.Is(err, seal.ErrStaleState) {
+	if _, err := w.first.RecoveryShares(other); !errors.Is(err, seal.ErrStaleState) {
 		t.Errorf("another set: %v", err)
 	}
-	if _, err := w.first.Recovery(seal.State{}); !errors.Is(err, seal.ErrNotInitialised) {
+	if _, err := w.first.RecoveryShares(seal.State{}); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
-	if _, err := w.first.Refill(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialised) {
+	if _, err := w.first.Refill(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
-	if _, err := w.first.Inspect(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialised) {
+	if _, err := w.first.Inspect(t.Context(), seal.State{}, given); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
 }
@@ -375,24 +375,24 @@ func TestCollector(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 6, 4)
 	st := w.now()
-	good, err := w.first.Recovery(st)
+	good, err := w.first.RecoveryShares(st)
 	if err != nil {
 		t.Fatal(err)
 	}
 	pendingWorld := newWorld(t, 6, 4)
-	pending, err := pendingWorld.first.Recovery(pendingWorld.now())
+	pending, err := pendingWorld.first.RecoveryShares(pendingWorld.now())
 	if err != nil {
 		t.Fatal(err)
 	}
 	st.Pending = pendingWorld.now().Committed
 	rapid.Check(t, func(t *rapid.T) {
-		c := seal.NewCollector()
+		c := seal.NewShareCollector()
 		defer c.Close()
 		s := seal.New(seal.Config{Logger: quiet})
 		defer s.Lock()
 		have := make(map[int]bool)
 		for len(have) < 4 {
-			if err := s.UnsealWith(st, c); err == nil || !s.Sealed() {
+			if err := s.UnsealWith(st, c); err == nil || !s.IsSealed() {
 				t.Fatal("unsealed with too few shares")
 			}
 			i := rapid.IntRange(0, 5).Draw(t, "share")
@@ -425,7 +425,7 @@ func TestCollector(t *testing.T) {
 				t.Fatalf("%d collected: %+v", len(have), p)
 			}
 		}
-		if err := s.UnsealWith(st, c); err != nil || s.Sealed() {
+		if err := s.UnsealWith(st, c); err != nil || s.IsSealed() {
 			t.Fatal(err)
 		}
 		if err := s.UnsealWith(st, c); err == nil {
@@ -434,14 +434,14 @@ func TestCollector(t *testing.T) {
 	})
 }
 
-func TestCollectorBeginsAnewWithAnotherSet(t *testing.T) {
+func TestCollectorResetsForAnotherShareSet(t *testing.T) {
 	t.Parallel()
 	w, other := newWorld(t, 3, 2), newWorld(t, 3, 2)
-	mine, _ := w.first.Recovery(w.now())
-	theirs, _ := other.first.Recovery(other.now())
-	c := seal.NewCollector()
+	mine, _ := w.first.RecoveryShares(w.now())
+	theirs, _ := other.first.RecoveryShares(other.now())
+	c := seal.NewShareCollector()
 	defer c.Close()
-	if _, err := c.Add(seal.State{}, 1, mine[0].Bytes[:]); !errors.Is(err, seal.ErrNotInitialised) {
+	if _, err := c.Add(seal.State{}, 1, mine[0].Bytes[:]); !errors.Is(err, seal.ErrNotInitialized) {
 		t.Error(err)
 	}
 	if _, err := c.Add(w.now(), 1, mine[0].Bytes[:]); err != nil {
@@ -471,7 +471,7 @@ func TestCollectorBeginsAnewWithAnotherSet(t *testing.T) {
 func TestSharesStayOutOfLogs(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
-	shares, err := w.first.Recovery(w.now())
+	shares, err := w.first.RecoveryShares(w.now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -490,7 +490,7 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	c := w.collected(t)
-	shares, err := w.first.Recovery(w.now())
+	shares, err := w.first.RecoveryShares(w.now())
 	noError(t, err)
 	for _, s := range shares {
 		index := s.Index%3 + 1
@@ -501,7 +501,7 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 		}
 	}
 	c.Close()
-	var few *seal.NotEnoughError
+	var few *seal.NotEnoughSharesError
 	if err := w.first.UnsealWith(w.now(), c); !errors.As(err, &few) || few.Good != 0 || few.Needed != 2 {
 		t.Error("after Close:", err)
 	}

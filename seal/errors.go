@@ -10,26 +10,26 @@ import (
 var (
 	ErrSealed             = errors.New("seal: this process is sealed")
 	ErrOperatorSealed     = errors.New("seal: an operator sealed the cluster; 'spikectl operator unseal' ends that")
-	ErrOpen               = errors.New("seal: cannot open: wrong key, wrong place or altered bytes")
+	ErrDecrypt            = errors.New("seal: cannot open: wrong key, wrong place or altered bytes")
 	ErrTooLarge           = errors.New("seal: too large")
-	ErrPurpose            = errors.New("seal: the keyring has no key for this purpose")
-	ErrAlreadyInitialised = errors.New("seal: the cluster is initialised already")
-	ErrNotInitialised     = errors.New("seal: the cluster is not initialised yet")
+	ErrNoKeyForPurpose    = errors.New("seal: the keyring has no key for this purpose")
+	ErrAlreadyInitialized = errors.New("seal: the cluster is initialised already")
+	ErrNotInitialized     = errors.New("seal: the cluster is not initialised yet")
 	ErrSuperseded         = errors.New("seal: another initialisation, rekey or rotation overtook this one")
-	ErrPending            = errors.New("seal: a share set is pending: run its initialisation or rekey again, or cancel it")
-	ErrGivenUp            = errors.New("seal: the rekey failed and was taken back; nothing changed, and it can be run again")
-	ErrShareSet           = errors.New("seal: impossible share set")
-	ErrKeyring            = errors.New("seal: the keyring does not open under this root key")
-	ErrRoot               = errors.New("seal: the shares do not give the root key that the share set was made from")
+	ErrShareSetPending    = errors.New("seal: a share set is pending: run its initialisation or rekey again, or cancel it")
+	ErrRekeyRolledBack    = errors.New("seal: the rekey failed and was taken back; nothing changed, and it can be run again")
+	ErrInvalidShareSet    = errors.New("seal: impossible share set")
+	ErrKeyringDecrypt     = errors.New("seal: the keyring does not open under this root key")
+	ErrRootKeyMismatch    = errors.New("seal: the shares do not give the root key that the share set was made from")
 	ErrStaleState         = errors.New("seal: the keys held belong to another share set than the state given; unseal again")
 
 	// Errors of Keepers.
-	ErrNoShare    = errors.New("seal: the Keeper holds no share")
-	ErrOtherSet   = errors.New("seal: the Keeper holds another share set of this cluster")
-	ErrForeignSet = errors.New("seal: the Keeper holds a share of another cluster, and it may be the last: leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
-	ErrStale      = errors.New("seal: the Keeper has seen a later share set, or a higher incarnation, of this cluster")
-	ErrNotMember  = errors.New("seal: the Keeper does not know this peer as a member of its cluster. A member that has the keys introduces new ones within seconds. When none is left, start this peer with the id of a former member, which the Keeper's log names, or give recovery shares")
-	ErrThrottled  = errors.New("seal: the Keeper was asked too often by this identity, and answers again in a moment")
+	ErrNoShare       = errors.New("seal: the Keeper holds no share")
+	ErrOtherShareSet = errors.New("seal: the Keeper holds another share set of this cluster")
+	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, and it may be the last: leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
+	ErrStaleRequest  = errors.New("seal: the Keeper has seen a later share set, or a higher incarnation, of this cluster")
+	ErrNotMember     = errors.New("seal: the Keeper does not know this peer as a member of its cluster. A member that has the keys introduces new ones within seconds. When none is left, start this peer with the id of a former member, which the Keeper's log names, or give recovery shares")
+	ErrThrottled     = errors.New("seal: the Keeper was asked too often by this identity, and answers again in a moment")
 
 	// Errors of shares that people enter.
 	ErrWrongShare     = errors.New("seal: this is not the share of that index")
@@ -38,15 +38,15 @@ var (
 	ErrShareIndex     = errors.New("seal: no share has that index")
 )
 
-// NotEnoughError reports that too few good shares were found. Reports has the fault of each Keeper.
-type NotEnoughError struct {
+// NotEnoughSharesError reports that too few good shares were found. Reports has the fault of each Keeper.
+type NotEnoughSharesError struct {
 	Good, Needed int
 	Reports      []KeeperReport
 }
 
-func (e *NotEnoughError) Error() string {
+func (e *NotEnoughSharesError) Error() string {
 	return fmt.Sprintf("seal: %d of %d shares needed to unseal were found (%s); bring Keepers that have their shares back, or give recovery shares: 'spikectl operator restore FILE --identity KEY'",
-		e.Good, e.Needed, Describe(e.Reports))
+		e.Good, e.Needed, DescribeFaults(e.Reports))
 }
 
 // PlacementError names the Keepers that did not take their share. Nothing was committed; the caller
@@ -54,15 +54,15 @@ func (e *NotEnoughError) Error() string {
 type PlacementError struct{ Reports []KeeperReport }
 
 func (e *PlacementError) Error() string {
-	return fmt.Sprintf("seal: not every Keeper took its share (%s); nothing is committed: put it right and run the same again", Describe(e.Reports))
+	return fmt.Sprintf("seal: not every Keeper took its share (%s); nothing is committed: put it right and run the same again", DescribeFaults(e.Reports))
 }
 
-// Describe lists the Keepers that are not good, grouped by fault.
-func Describe(reports []KeeperReport) string {
+// DescribeFaults lists the Keepers that are not good, grouped by fault.
+func DescribeFaults(reports []KeeperReport) string {
 	var faults []string
 	names := map[string][]string{}
 	for _, r := range reports {
-		if r.Health == Good {
+		if r.Health == HealthGood {
 			continue
 		}
 		fault := string(r.Health)

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/sealpb"
 )
 
-// Split is the way in which a root key is split.
-type Split struct {
+// SplitOptions is the way in which a root key is split.
+type SplitOptions struct {
 	Keepers []Keeper // keepers[i] gets share i+1
 	// Number of shares, which is the number of Keepers, and of shares that recover the root key.
 	Shares, Threshold int
@@ -24,7 +24,7 @@ type Split struct {
 	AllowSingleShare bool
 }
 
-// Initialise creates the root key and the keyring of a cluster, and unseals this process. It has
+// Initialize creates the root key and the keyring of a cluster, and unseals this process. It has
 // four steps:
 //
 //	begin   the new share set is in the log as pending
@@ -35,62 +35,62 @@ type Split struct {
 // Every Keeper must take part. Each step can be repeated. After a crash at any step, a second call
 // completes the initialisation. Before the commit, the second call begins again with other keys and
 // replaces the pending set. After the commit, it finishes the settling and returns
-// ErrAlreadyInitialised.
+// ErrAlreadyInitialized.
 //
 // Of two concurrent calls at most one commits, and the other gets ErrSuperseded. Further errors:
-// *PlacementError, ErrShareSet.
-func (s *Seal) Initialise(ctx context.Context, ledger Ledger, split Split) error {
-	ticket := s.ticket()
+// *PlacementError, ErrInvalidShareSet.
+func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions) error {
+	ticket := s.lockGeneration()
 	st, err := ledger.State(ctx)
 	if err != nil {
 		return fmt.Errorf("seal: reading the state before initialisation: %w", err)
 	}
 	if st.Committed != nil {
-		s.Settle(ctx, st, split.Keepers)
-		return ErrAlreadyInitialised
+		s.ActivateShares(ctx, st, split.Keepers)
+		return ErrAlreadyInitialized
 	}
 	if st.Sealed {
 		return ErrOperatorSealed
 	}
-	if err := split.check(); err != nil {
+	if err := split.validate(); err != nil {
 		return err
 	}
-	if err := s.free(ctx, st.Cluster, split.Keepers); err != nil {
+	if err := s.checkKeepersUnused(ctx, st.Cluster, split.Keepers); err != nil {
 		return err
 	}
-	p, err := newProposal(newID(), st.Cluster, split)
+	p, err := newShareSetProposal(newID(), st.Cluster, split)
 	if err != nil {
 		return err
 	}
 	p.generation = st.Generation
-	defer destroy(p.parts)
-	k, err := s.publish(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) { return newKeyring(s.cfg.Now()), nil })
+	defer destroyAll(p.shares)
+	k, err := s.commitShareSet(ctx, ledger, p, func(context.Context) (*sealpb.Keyring, error) { return newKeyring(s.cfg.Now()), nil })
 	if err != nil {
 		return err
 	}
-	s.settleNew(ctx, ledger, p)
+	s.activateNewShareSet(ctx, ledger, p)
 	s.log.Info("initialised: the root key is split among the Keepers", "cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
 	// Settling can take long. Keys that are in use came from the Keepers since, and are not older.
-	if err := s.installIf(k, ticket, func(*keys) bool { return false }); !errors.Is(err, ErrStaleState) {
+	if err := s.installIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
 		return err
 	}
 	return nil
 }
 
-// free refuses Keepers that hold shares of another cluster. It runs before any Keeper gets a share.
+// checkKeepersUnused refuses Keepers that hold shares of another cluster. It runs before any Keeper gets a share.
 // A Keeper that takes a share belongs to this cluster from then on, and could not help to restore
 // the other one.
-func (s *Seal) free(ctx context.Context, cluster ClusterRef, keepers []Keeper) error {
+func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepers []Keeper) error {
 	reports, taken := make([]KeeperReport, len(keepers)), false
-	s.each(ctx, keepers, func(ctx context.Context, i int, k Keeper) {
+	s.forEachKeeper(ctx, keepers, func(ctx context.Context, i int, k Keeper) {
 		// A Keeper that does not answer is reported when it should take its share.
-		reports[i] = KeeperReport{Name: k.Name(), Index: i + 1, Health: Good}
-		if slots, err := k.Holds(ctx); err == nil && slices.ContainsFunc(slots, func(s Slot) bool { return s.Cluster.ID != cluster.ID }) {
-			reports[i].Health, reports[i].Detail = Foreign, ErrForeignSet.Error()
+		reports[i] = KeeperReport{Name: k.Name(), Index: i + 1, Health: HealthGood}
+		if slots, err := k.ListShares(ctx); err == nil && slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != cluster.ID }) {
+			reports[i].Health, reports[i].Detail = HealthForeign, ErrOtherCluster.Error()
 		}
 	})
 	for _, r := range reports {
-		taken = taken || r.Health == Foreign
+		taken = taken || r.Health == HealthForeign
 	}
 	if taken {
 		return &PlacementError{Reports: reports}
@@ -98,25 +98,25 @@ func (s *Seal) free(ctx context.Context, cluster ClusterRef, keepers []Keeper) e
 	return nil
 }
 
-// check refuses impossible numbers, and unsafe ones unless they are explicitly allowed.
-func (s Split) check() error {
+// validate refuses impossible numbers, and unsafe ones unless they are explicitly allowed.
+func (s SplitOptions) validate() error {
 	n, t := s.Shares, s.Threshold
 	if n < 1 || n > MaxShares || t < 1 || t > n {
-		return fmt.Errorf("%w: %d shares with a threshold of %d; possible are 1 ≤ threshold ≤ shares ≤ %d", ErrShareSet, n, t, MaxShares)
+		return fmt.Errorf("%w: %d shares with a threshold of %d; possible are 1 ≤ threshold ≤ shares ≤ %d", ErrInvalidShareSet, n, t, MaxShares)
 	}
 	if t == 1 && n > 1 && !s.AllowSingleShare {
-		return fmt.Errorf("%w: with a threshold of 1 each of the %d Keepers holds the whole root key; choose 2 or more, or allow it explicitly (--allow-single-share)", ErrShareSet, n)
+		return fmt.Errorf("%w: with a threshold of 1 each of the %d Keepers holds the whole root key; choose 2 or more, or allow it explicitly (--allow-single-share)", ErrInvalidShareSet, n)
 	}
 	if len(s.Keepers) != n {
-		return fmt.Errorf("%w: %d shares need as many Keepers, and there are %d", ErrShareSet, n, len(s.Keepers))
+		return fmt.Errorf("%w: %d shares need as many Keepers, and there are %d", ErrInvalidShareSet, n, len(s.Keepers))
 	}
 	seen := make(map[string]bool, n)
 	for _, k := range s.Keepers {
 		switch name := k.Name(); {
 		case name == "":
-			return fmt.Errorf("%w: a Keeper has no name", ErrShareSet)
+			return fmt.Errorf("%w: a Keeper has no name", ErrInvalidShareSet)
 		case seen[name]:
-			return fmt.Errorf("%w: Keeper %q has two shares", ErrShareSet, name)
+			return fmt.Errorf("%w: Keeper %q has two shares", ErrInvalidShareSet, name)
 		default:
 			seen[name] = true
 		}
@@ -124,11 +124,11 @@ func (s Split) check() error {
 	return nil
 }
 
-// proposal is a share set of a new root key that is not committed yet.
-type proposal struct {
+// shareSetProposal is a share set of a new root key that is not committed yet.
+type shareSetProposal struct {
 	root        *locked.Buffer
 	set         ShareSet
-	parts       []*locked.Buffer // shares 1 … n
+	shares      []*locked.Buffer // shares 1 … n
 	keepers     []Keeper
 	cluster     ClusterRef // cluster that the shares and the keyring are made for
 	incarnation uint64     // new incarnation of the cluster; 0 if it stays the same
@@ -136,13 +136,13 @@ type proposal struct {
 	generation  uint64     // generation of the seal that the decision is based on
 }
 
-// newProposal draws a root key and splits it. The caller destroys the parts; publish takes over the
+// newShareSetProposal draws a root key and splits it. The caller destroys the parts; publish takes over the
 // root key.
-func newProposal(id [16]byte, cluster ClusterRef, how Split) (*proposal, error) {
-	p := &proposal{root: newRoot(), set: ShareSet{ID: id, Shares: how.Shares, Threshold: how.Threshold}, cluster: cluster, keepers: how.Keepers}
+func newShareSetProposal(id [16]byte, cluster ClusterRef, how SplitOptions) (*shareSetProposal, error) {
+	p := &shareSetProposal{root: newRootKey(), set: ShareSet{ID: id, Shares: how.Shares, Threshold: how.Threshold}, cluster: cluster, keepers: how.Keepers}
 	var err error
-	if p.parts, err = split(p.root.Bytes(), id, how.Shares, how.Threshold); err == nil {
-		for i, part := range p.parts {
+	if p.shares, err = splitRootKey(p.root.Bytes(), id, how.Shares, how.Threshold); err == nil {
+		for i, part := range p.shares {
 			p.set.Fingerprints = append(p.set.Fingerprints, fingerprint(id, i+1, part.Bytes()))
 			p.set.Keepers = append(p.set.Keepers, how.Keepers[i].Name())
 		}
@@ -150,16 +150,16 @@ func newProposal(id [16]byte, cluster ClusterRef, how Split) (*proposal, error) 
 	}
 	if err != nil {
 		p.root.Destroy()
-		destroy(p.parts)
+		destroyAll(p.shares)
 		return nil, err
 	}
 	return p, nil
 }
 
-// publish does the steps begin, place and commit. It calls keyring after begin, and wipes the
+// commitShareSet does the steps begin, place and commit. It calls keyring after begin, and wipes the
 // result. It succeeds only when the set is certainly committed. Then it returns the keys of the
 // set, with a reference that the caller releases.
-func (s *Seal) publish(ctx context.Context, ledger Ledger, p *proposal, keyring func(context.Context) (*sealpb.Keyring, error)) (k *keys, err error) {
+func (s *Seal) commitShareSet(ctx context.Context, ledger Ledger, p *shareSetProposal, keyring func(context.Context) (*sealpb.Keyring, error)) (k *keySet, err error) {
 	defer func() {
 		switch {
 		case err == nil:
@@ -193,16 +193,16 @@ func (s *Seal) publish(ctx context.Context, ledger Ledger, p *proposal, keyring 
 	if err != nil {
 		return nil, err
 	}
-	if len(sealed) > maxReplicated {
+	if len(sealed) > maxReplicatedKeyringBytes {
 		return nil, fmt.Errorf("%w: the keyring holds too many keys", ErrTooLarge)
 	}
 	// Open the new keyring before the cluster depends on it. If it did not open, its entry in the
 	// log could not be undone.
-	if k, err = newKeys(p.root, State{Cluster: p.cluster, Committed: &p.set, Keyring: sealed, Generation: p.generation}, s.cfg.encryptCap); err != nil {
+	if k, err = newKeySet(p.root, State{Cluster: p.cluster, Committed: &p.set, Keyring: sealed, Generation: p.generation}, s.cfg.maxEncryptions); err != nil {
 		return nil, err
 	}
 	failpoint.Hit(failpoint.SealCommitBefore)
-	err = ledger.Commit(ctx, Commitment{Set: p.set.ID, Incarnation: p.incarnation, Keyring: sealed, Epochs: currentEpochs(ring)}, p.generation)
+	err = ledger.Commit(ctx, ShareSetCommit{Set: p.set.ID, Incarnation: p.incarnation, Keyring: sealed, Epochs: currentEpochs(ring)}, p.generation)
 	if err == nil {
 		failpoint.Hit(failpoint.SealCommitAfter)
 		return k, nil
@@ -216,36 +216,36 @@ func (s *Seal) publish(ctx context.Context, ledger Ledger, p *proposal, keyring 
 }
 
 // placeAll gives every Keeper its share and has each one prove it.
-func (s *Seal) placeAll(ctx context.Context, p *proposal) error {
+func (s *Seal) placeAll(ctx context.Context, p *shareSetProposal) error {
 	reports := make([]KeeperReport, len(p.keepers))
-	s.each(ctx, p.keepers, func(ctx context.Context, i int, k Keeper) {
-		reports[i] = place(ctx, k, Slot{p.cluster, p.set.ID, i + 1}, p.parts[i].Bytes())
+	s.forEachKeeper(ctx, p.keepers, func(ctx context.Context, i int, k Keeper) {
+		reports[i] = placeShare(ctx, k, ShareRef{p.cluster, p.set.ID, i + 1}, p.shares[i].Bytes())
 		failpoint.Hit(failpoint.SealPlaceOne)
 	})
 	for _, r := range reports {
-		if r.Health != Good {
+		if r.Health != HealthGood {
 			return &PlacementError{Reports: reports}
 		}
 	}
 	return nil
 }
 
-func place(ctx context.Context, k Keeper, slot Slot, share []byte) KeeperReport {
+func placeShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) KeeperReport {
 	if err := k.Place(ctx, slot, share); err != nil {
-		return failure(k.Name(), slot.Index, err)
+		return failureReport(k.Name(), slot.Index, err)
 	}
-	held, err := holds(ctx, k, slot, share)
+	held, err := verifyHoldsShare(ctx, k, slot, share)
 	switch {
 	case err != nil:
-		return failure(k.Name(), slot.Index, err)
+		return failureReport(k.Name(), slot.Index, err)
 	case !held:
-		return KeeperReport{Name: k.Name(), Index: slot.Index, Health: Wrong, Detail: "it does not have the share that it was given"}
+		return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthWrongShare, Detail: "it does not have the share that it was given"}
 	}
-	return KeeperReport{Name: k.Name(), Index: slot.Index, Health: Good}
+	return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthGood}
 }
 
-// holds asks the Keeper to prove that it has the share, and reports whether the proof is right.
-func holds(ctx context.Context, k Keeper, slot Slot, share []byte) (bool, error) {
+// verifyHoldsShare asks the Keeper to prove that it has the share, and reports whether the proof is right.
+func verifyHoldsShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) (bool, error) {
 	var nonce [32]byte
 	rand.Read(nonce[:])
 	proof, err := k.Prove(ctx, slot, nonce)
@@ -256,9 +256,9 @@ func holds(ctx context.Context, k Keeper, slot Slot, share []byte) (bool, error)
 	return subtle.ConstantTimeCompare(proof[:], want[:]) == 1, nil
 }
 
-// settleNew tells the Keepers that the new share set is committed. It first reads a state that
+// activateNewShareSet tells the Keepers that the new share set is committed. It first reads a state that
 // shows this.
-func (s *Seal) settleNew(ctx context.Context, ledger Ledger, p *proposal) {
+func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareSetProposal) {
 	// The Keepers must learn this even if the caller has stopped waiting.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*s.cfg.KeeperTimeout)
 	defer cancel()
@@ -266,24 +266,24 @@ func (s *Seal) settleNew(ctx context.Context, ledger Ledger, p *proposal) {
 	case err != nil:
 		s.log.Warn("the Keepers were not told that their shares are current; the next refill does it", "error", err)
 	case st.Committed != nil && st.Committed.ID == p.set.ID:
-		s.Settle(ctx, st, p.keepers)
+		s.ActivateShares(ctx, st, p.keepers)
 	}
 }
 
-// Settle tells the Keepers that the committed set of st is the current one. It needs no key. st must be
+// ActivateShares tells the Keepers that the committed set of st is the current one. It needs no key. st must be
 // the newest state, and have a committed set. A failure is only logged: a Keeper returns a pending share
 // too, and Refill settles again.
-func (s *Seal) Settle(ctx context.Context, st State, keepers []Keeper) {
-	s.each(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
-		if err := k.Settle(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
+func (s *Seal) ActivateShares(ctx context.Context, st State, keepers []Keeper) {
+	s.forEachKeeper(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
+		if err := k.Activate(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
 			s.log.Warn("a Keeper was not told that its share is current; the next refill does it", "keeper", k.Name(), "error", err)
 		}
 	})
 	failpoint.Hit(failpoint.SealSettleAfter)
 }
 
-// each calls f for all Keepers concurrently and waits. Each call has the configured deadline.
-func (s *Seal) each(ctx context.Context, keepers []Keeper, f func(ctx context.Context, i int, k Keeper)) {
+// forEachKeeper calls f for all Keepers concurrently and waits. Each call has the configured deadline.
+func (s *Seal) forEachKeeper(ctx context.Context, keepers []Keeper, f func(ctx context.Context, i int, k Keeper)) {
 	var wg sync.WaitGroup
 	for i, k := range keepers {
 		wg.Go(func() {

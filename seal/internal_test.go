@@ -21,10 +21,10 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/sealpb"
 )
 
-func drawPoints(shares []*locked.Buffer, order []int) []point {
-	points := make([]point, len(order))
+func drawPoints(shares []*locked.Buffer, order []int) []indexedShare {
+	points := make([]indexedShare, len(order))
 	for i, at := range order {
-		points[i] = point{at + 1, shares[at].Bytes()}
+		points[i] = indexedShare{at + 1, shares[at].Bytes()}
 	}
 	return points
 }
@@ -34,32 +34,32 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(1, 12).Draw(t, "n")
 		k := rapid.IntRange(1, n).Draw(t, "t")
-		root := newRoot()
+		root := newRootKey()
 		defer root.Destroy()
 		set := newID()
-		shares, err := split(root.Bytes(), set, n, k)
+		shares, err := splitRootKey(root.Bytes(), set, n, k)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer destroy(shares)
-		again, err := split(root.Bytes(), set, n, k)
+		defer destroyAll(shares)
+		again, err := splitRootKey(root.Bytes(), set, n, k)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer destroy(again)
+		defer destroyAll(again)
 		for i := range shares {
 			if !bytes.Equal(shares[i].Bytes(), again[i].Bytes()) {
 				t.Fatal("the same root key and set gave two different shares")
 			}
 		}
 		order := rapid.Permutation(indexes(n)).Draw(t, "order")
-		got, err := join(drawPoints(shares, order[:k]))
+		got, err := combineShares(drawPoints(shares, order[:k]))
 		if err != nil || !bytes.Equal(got.Bytes(), root.Bytes()) {
 			t.Fatal("a threshold of shares did not recover the root key", err)
 		}
 		got.Destroy()
 		if k > 1 {
-			few, err := join(drawPoints(shares, order[:k-1]))
+			few, err := combineShares(drawPoints(shares, order[:k-1]))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -97,16 +97,16 @@ func TestAnyThresholdRecoversAndFewerDoNot(t *testing.T) {
 		other := f
 		other.ID = newID()
 		switch {
-		case !f.fits(at+1, shares[at].Bytes()):
+		case !f.matchesShare(at+1, shares[at].Bytes()):
 			t.Fatal("a share does not fit its fingerprint")
-		case f.fits(at+1, flipped), other.fits(at+1, shares[at].Bytes()), f.fits(0, shares[at].Bytes()),
-			f.fits(n+1, shares[at].Bytes()), f.fits(at+1, nil), n > 1 && k > 1 && f.fits(order[1]+1, shares[at].Bytes()):
+		case f.matchesShare(at+1, flipped), other.matchesShare(at+1, shares[at].Bytes()), f.matchesShare(0, shares[at].Bytes()),
+			f.matchesShare(n+1, shares[at].Bytes()), f.matchesShare(at+1, nil), n > 1 && k > 1 && f.matchesShare(order[1]+1, shares[at].Bytes()):
 			t.Fatal("a wrong share fits")
-		case !f.madeFrom(root.Bytes()):
+		case !f.matchesRootKey(root.Bytes()):
 			t.Fatal("the set is not made from its root key")
 		}
 		f.Fingerprints[at][0] ^= 1
-		if f.madeFrom(root.Bytes()) {
+		if f.matchesRootKey(root.Bytes()) {
 			t.Fatal("an altered set is made from the root key")
 		}
 	})
@@ -122,14 +122,14 @@ func indexes(n int) []int {
 
 func TestJoinRefusesWhatWouldPanic(t *testing.T) {
 	t.Parallel()
-	root := newRoot()
-	shares, err := split(root.Bytes(), newID(), 3, 2)
+	root := newRootKey()
+	shares, err := splitRootKey(root.Bytes(), newID(), 3, 2)
 	if err != nil {
 		t.Fatal(err)
 	}
 	s := shares[0].Bytes()
 	tooBig := bytes.Repeat([]byte{0xff}, 32)
-	for name, points := range map[string][]point{
+	for name, points := range map[string][]indexedShare{
 		"twice":        {{1, s}, {1, s}},
 		"index 0":      {{0, s}, {1, s}},
 		"negative":     {{-1, s}, {1, s}},
@@ -140,7 +140,7 @@ func TestJoinRefusesWhatWouldPanic(t *testing.T) {
 		"empty share":  {{1, nil}, {2, s}},
 		"longer share": {{1, append(bytes.Clone(s), 0)}, {2, s}},
 	} {
-		if _, err := join(points); err == nil {
+		if _, err := combineShares(points); err == nil {
 			t.Errorf("%s: accepted", name)
 		}
 	}
@@ -155,13 +155,13 @@ func quietSeal(c Config) *Seal {
 func unsealedFor(t testing.TB, c Config) *Seal {
 	t.Helper()
 	s := quietSeal(c)
-	root := newRoot()
+	root := newRootKey()
 	cluster, set := ClusterRef{ID: newID(), Incarnation: 1}, ShareSet{ID: newID(), Shares: 1, Threshold: 1}
 	ring, err := sealKeyring(root.Bytes(), cluster, set.ID, newKeyring(time.Now()))
 	if err != nil {
 		t.Fatal(err)
 	}
-	k, err := newKeys(root, State{Cluster: cluster, Committed: &set, Keyring: ring}, s.cfg.encryptCap)
+	k, err := newKeySet(root, State{Cluster: cluster, Committed: &set, Keyring: ring}, s.cfg.maxEncryptions)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -172,17 +172,17 @@ func unsealedFor(t testing.TB, c Config) *Seal {
 	return s
 }
 
-func TestProcessIDIsReplacedBeforeItWearsOut(t *testing.T) {
+func TestProcessIDIsReplacedAtEncryptionLimit(t *testing.T) {
 	t.Parallel()
-	s := unsealedFor(t, Config{encryptCap: 10})
+	s := unsealedFor(t, Config{maxEncryptions: 10})
 	processes := make(map[string]int)
 	var blobs [][]byte
 	for range 35 {
-		b, err := s.Encrypt(Data, AAD{}, []byte("x"))
+		b, err := s.Encrypt(PurposeData, AAD{}, []byte("x"))
 		if err != nil {
 			t.Fatal(err)
 		}
-		processes[string(b[1+epochIDSize:recordHeader])]++
+		processes[string(b[1+epochIDSize:recordHeaderSize])]++
 		blobs = append(blobs, b)
 	}
 	if len(processes) != 4 {
@@ -194,7 +194,7 @@ func TestProcessIDIsReplacedBeforeItWearsOut(t *testing.T) {
 		}
 	}
 	for _, b := range blobs {
-		if _, err := s.Decrypt(Data, AAD{}, b); err != nil {
+		if _, err := s.Decrypt(PurposeData, AAD{}, b); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -202,22 +202,22 @@ func TestProcessIDIsReplacedBeforeItWearsOut(t *testing.T) {
 
 func TestCipherCacheIsBoundedAndUnpolluted(t *testing.T) {
 	t.Parallel()
-	s := unsealedFor(t, Config{encryptCap: 1}) // each record has a new process id
+	s := unsealedFor(t, Config{maxEncryptions: 1}) // each record has a new process id
 	k := s.keys.Load()
-	for range maxCiphers + 50 {
-		b, err := s.Encrypt(Data, AAD{}, nil)
+	for range maxCachedCiphers + 50 {
+		b, err := s.Encrypt(PurposeData, AAD{}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := s.Decrypt(Data, AAD{}, b); err != nil {
+		if _, err := s.Decrypt(PurposeData, AAD{}, b); err != nil {
 			t.Fatal(err)
 		}
 		b[10] ^= 1 // process id that was never used
-		if _, err := s.Decrypt(Data, AAD{}, b); err != ErrOpen {
+		if _, err := s.Decrypt(PurposeData, AAD{}, b); err != ErrDecrypt {
 			t.Fatal(err)
 		}
 	}
-	if n := len(k.ciphers.entries); n != maxCiphers {
+	if n := len(k.ciphers.entries); n != maxCachedCiphers {
 		t.Errorf("%d cached ciphers", n)
 	}
 }
@@ -237,18 +237,18 @@ func TestHashCacheIsBounded(t *testing.T) {
 		return hashed
 	}
 	first := hash("first")
-	for i := range maxHashes + 50 {
+	for i := range maxCachedHashes + 50 {
 		hash(strconv.Itoa(i))
 	}
-	hash(strings.Repeat("x", maxHashed+1))
+	hash(strings.Repeat("x", maxCachedNameLen+1))
 	size := 0
 	for name := range k.hashes.entries {
 		size += len(name)
 	}
-	if n := len(k.hashes.entries); n != maxHashes || size > maxHashes*len("12345") {
+	if n := len(k.hashes.entries); n != maxCachedHashes || size > maxCachedHashes*len("12345") {
 		t.Errorf("%d names with %d bytes are kept", n, size)
 	}
-	for _, name := range []string{"first", "first", "50", strconv.Itoa(maxHashes)} {
+	for _, name := range []string{"first", "first", "50", strconv.Itoa(maxCachedHashes)} {
 		all, err := s.HashPaths(name)
 		if err != nil || !slices.Equal(all, []string{hash(name)}) {
 			t.Errorf("%s: %s, not %s: %v", name, hash(name), all, err)
@@ -272,7 +272,7 @@ func TestKeysAreWipedAfterTheLastUse(t *testing.T) {
 		t.Fatal("wiped under a user")
 	}
 	k.release()
-	if k.root.Bytes() != nil || k.secret.Bytes() != nil || k.retain() {
+	if k.root.Bytes() != nil || k.keyMemory.Bytes() != nil || k.retain() {
 		t.Fatal("key memory survived its last user")
 	}
 }
@@ -283,7 +283,7 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	t.Parallel()
 	s := quietSeal(Config{})
 	defer s.Lock()
-	root := newRoot()
+	root := newRootKey()
 	secret := bytes.Clone(root.Bytes())
 	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, Committed: &ShareSet{ID: newID(), Shares: 1, Threshold: 1,
 		Fingerprints: make([][32]byte, 1), Keepers: []string{"none that could be asked"}}}
@@ -296,14 +296,14 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 		return sealed
 	}
 	st.Keyring = wrap()
-	k, err := newKeys(root, st, maxEncryptions)
+	k, err := newKeySet(root, st, maxEncryptions)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := s.install(k, 0); err != nil {
 		t.Fatal(err)
 	}
-	old, err := s.Encrypt(Data, AAD{}, []byte("x"))
+	old, err := s.Encrypt(PurposeData, AAD{}, []byte("x"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -317,32 +317,32 @@ func TestFollowsARotatedKeyring(t *testing.T) {
 	good.Keyring = wrap()
 	bad := good
 	bad.Keyring = append(bytes.Clone(good.Keyring), 0)
-	if err := s.Follow(bad); !errors.Is(err, ErrKeyring) || s.Sealed() {
-		t.Fatalf("a bad keyring: %v, sealed %v", err, s.Sealed())
+	if err := s.ReloadKeyring(bad); !errors.Is(err, ErrKeyringDecrypt) || s.IsSealed() {
+		t.Fatalf("a bad keyring: %v, sealed %v", err, s.IsSealed())
 	}
 	for range 2 {
-		if err := s.Follow(good); err != nil {
+		if err := s.ReloadKeyring(good); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if _, err := s.Unseal(t.Context(), good, nil); err != nil { // no Keeper is asked
 		t.Fatal(err)
 	}
-	if got, err := s.Decrypt(Data, AAD{}, old); err != nil || string(got) != "x" {
+	if got, err := s.Decrypt(PurposeData, AAD{}, old); err != nil || string(got) != "x" {
 		t.Fatal(got, err)
 	}
-	fresh, err := s.Encrypt(Data, AAD{}, nil)
+	fresh, err := s.Encrypt(PurposeData, AAD{}, nil)
 	if err != nil || bytes.Equal(RecordEpoch(fresh), RecordEpoch(old)) {
 		t.Fatal("the new epoch is not used", err)
 	}
-	if id, err := s.Epoch(Data); err != nil || !bytes.Equal(id, RecordEpoch(fresh)) {
+	if id, err := s.Epoch(PurposeData); err != nil || !bytes.Equal(id, RecordEpoch(fresh)) {
 		t.Fatal(id, err)
 	}
 	newToken, newKey, _ := s.Token("k", "n")
 	if newToken == token || bytes.Equal(newKey, oldKey) {
 		t.Fatal("the new path key is not used")
 	}
-	if back, err := s.TokenUnder(oldKey, "k", "n"); err != nil || back != token {
+	if back, err := s.TokenWithKey(oldKey, "k", "n"); err != nil || back != token {
 		t.Fatal("the old path key is lost", err)
 	}
 }
@@ -382,7 +382,7 @@ func TestKeyringIsStrict(t *testing.T) {
 		"empty":                nil,
 		"cut":                  good[:len(good)-1],
 	} {
-		if _, err := decodeKeyring(b); !errors.Is(err, ErrKeyring) {
+		if _, err := decodeKeyring(b); !errors.Is(err, ErrKeyringDecrypt) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -408,7 +408,7 @@ func FuzzKeyring(f *testing.F) {
 }
 
 func FuzzSealedKeyring(f *testing.F) {
-	root := newRoot()
+	root := newRootKey()
 	c, set := ClusterRef{Incarnation: 1}, newID()
 	good, err := sealKeyring(root.Bytes(), c, set, newKeyring(time.Unix(1, 0)))
 	if err != nil {
@@ -425,21 +425,21 @@ func FuzzSealedKeyring(f *testing.F) {
 
 func FuzzRecord(f *testing.F) {
 	s := unsealedFor(f, Config{})
-	good, err := s.Encrypt(Data, AAD{Kind: "k"}, []byte("x"))
+	good, err := s.Encrypt(PurposeData, AAD{Kind: "k"}, []byte("x"))
 	if err != nil {
 		f.Fatal(err)
 	}
-	nonce, ct, err := s.EncryptWire([]byte("x"))
+	nonce, ct, err := s.EncryptDetached([]byte("x"))
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add(good, nonce[:])
 	f.Add(ct, nonce[:])
 	f.Fuzz(func(t *testing.T, b, n []byte) {
-		if _, err := s.Decrypt(Data, AAD{Kind: "k"}, b); err == nil && !bytes.Equal(b, good) {
+		if _, err := s.Decrypt(PurposeData, AAD{Kind: "k"}, b); err == nil && !bytes.Equal(b, good) {
 			t.Fatal("a forged record opened")
 		}
-		if _, err := s.DecryptWire(n, b); err == nil && !(bytes.Equal(b, ct) && bytes.Equal(n, nonce[:])) {
+		if _, err := s.DecryptDetached(n, b); err == nil && !(bytes.Equal(b, ct) && bytes.Equal(n, nonce[:])) {
 			t.Fatal("a forged wire ciphertext opened")
 		}
 		RecordEpoch(b)
@@ -449,12 +449,12 @@ func FuzzRecord(f *testing.F) {
 func FuzzJoin(f *testing.F) {
 	f.Add(bytes.Repeat([]byte{1}, 33*3))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var points []point
+		var points []indexedShare
 		for len(b) >= 33 && len(points) < 20 {
-			points = append(points, point{int(b[0]), b[1:33]})
+			points = append(points, indexedShare{int(b[0]), b[1:33]})
 			b = b[33:]
 		}
-		if root, err := join(points); err == nil {
+		if root, err := combineShares(points); err == nil {
 			if new(big.Int).SetBytes(root.Bytes()).BitLen() > 256 {
 				t.Fatal("impossible root key")
 			}
@@ -471,7 +471,7 @@ func archivedKeyring() *sealpb.Keyring {
 		ring.Rings = append(ring.Rings, &sealpb.Ring{Purpose: string(p), Epochs: []*sealpb.Epoch{
 			{Id: bytes.Repeat([]byte{byte(i + 1)}, epochIDSize), Key: bytes.Repeat([]byte{byte(0x10 + i)}, keySize), CreatedUnixNano: int64(1000 + i)}}})
 	}
-	ring.Archived = []*sealpb.Ring{{Purpose: string(Data), Epochs: []*sealpb.Epoch{
+	ring.Archived = []*sealpb.Ring{{Purpose: string(PurposeData), Epochs: []*sealpb.Epoch{
 		{Id: bytes.Repeat([]byte{0xa1}, epochIDSize), Key: bytes.Repeat([]byte{0xa2}, keySize), CreatedUnixNano: 7}}}}
 	return ring
 }
@@ -484,7 +484,7 @@ func TestKeyringWithArchivedKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := hex.EncodeToString(sum(plain)); got != archivedKeyringSum {
+	if got := hex.EncodeToString(sha256Sum(plain)); got != archivedKeyringSum {
 		t.Errorf("the encoding changed: %s", got)
 	}
 	if _, err := decodeKeyring(bytes.Clone(plain)); err != nil {
@@ -503,26 +503,26 @@ func TestKeyringWithArchivedKeys(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := decodeKeyring(plain); !errors.Is(err, ErrKeyring) {
+		if _, err := decodeKeyring(plain); !errors.Is(err, ErrKeyringDecrypt) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
 // The previous keys are wiped when no operation can need them any more.
-func TestKeysOfBeforeLinger(t *testing.T) {
+func TestPreviousKeysStayBriefly(t *testing.T) {
 	t.Parallel()
-	s := quietSeal(Config{linger: time.Hour})
+	s := quietSeal(Config{previousKeysTTL: time.Hour})
 	defer s.Lock()
 	st := State{Cluster: ClusterRef{ID: newID(), Incarnation: 1}, Committed: &ShareSet{ID: newID()}}
-	make := func() *keys {
-		root := newRoot()
+	make := func() *keySet {
+		root := newRootKey()
 		sealed, err := sealKeyring(root.Bytes(), st.Cluster, st.Committed.ID, newKeyring(time.Now()))
 		if err != nil {
 			t.Fatal(err)
 		}
 		st.Keyring = sealed
-		k, err := newKeys(root, st, maxEncryptions)
+		k, err := newKeySet(root, st, maxEncryptions)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -532,16 +532,16 @@ func TestKeysOfBeforeLinger(t *testing.T) {
 		return k
 	}
 	first := make()
-	old, err := s.Encrypt(Data, AAD{}, []byte("x"))
+	old, err := s.Encrypt(PurposeData, AAD{}, []byte("x"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	second := make()
-	if _, err := s.Decrypt(Data, AAD{}, old); err != nil {
+	if _, err := s.Decrypt(PurposeData, AAD{}, old); err != nil {
 		t.Fatal(err)
 	}
-	second.forget()
-	if _, err := s.Decrypt(Data, AAD{}, old); !errors.Is(err, ErrOpen) || first.root.Bytes() != nil {
+	second.releasePrevious()
+	if _, err := s.Decrypt(PurposeData, AAD{}, old); !errors.Is(err, ErrDecrypt) || first.root.Bytes() != nil {
 		t.Fatal("the previous keys are still there: ", err)
 	}
 	third := make()

@@ -31,11 +31,11 @@ const (
 	keyringFormat = 1
 	epochIDSize   = 8
 	keySize       = 32
-	// maxKeyring bounds the size of a keyring that is opened: 6 purposes with thousands of epochs
+	// maxKeyringBytes bounds the size of a keyring that is opened: 6 purposes with thousands of epochs
 	// each.
-	maxKeyring   = 4 << 20
-	maxEpochs    = 1 << 15
-	keyringExtra = 1 + nonceSize + tagSize
+	maxKeyringBytes = 4 << 20
+	maxEpochs       = 1 << 15
+	keyringOverhead = 1 + nonceSize + tagSize
 )
 
 // newKeyring returns a keyring with one new epoch for each purpose.
@@ -77,7 +77,7 @@ func keyringContext(c ClusterRef, set [16]byte) [][]byte {
 }
 
 func keyringCipher(root []byte, c ClusterRef, set [16]byte) (cipher.AEAD, error) {
-	key, err := hkdf.Key(sha256.New, root, nil, label("spike-ha/seal/1/keyring-key", keyringContext(c, set)...), keySize)
+	key, err := hkdf.Key(sha256.New, root, nil, kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(c, set)...), keySize)
 	if err != nil {
 		return nil, fmt.Errorf("seal: deriving the keyring key: %w", err)
 	}
@@ -87,11 +87,11 @@ func keyringCipher(root []byte, c ClusterRef, set [16]byte) (cipher.AEAD, error)
 
 // sealKeyring encrypts a keyring for the ledger.
 func sealKeyring(root []byte, c ClusterRef, set [16]byte, ring *sealpb.Keyring) (sealed []byte, err error) {
-	erase.Do(func() { sealed, err = sealKeyringWithin(root, c, set, ring) })
+	erase.Do(func() { sealed, err = sealKeyringUnerased(root, c, set, ring) })
 	return slices.Clone(sealed), err
 }
 
-func sealKeyringWithin(root []byte, c ClusterRef, set [16]byte, ring *sealpb.Keyring) ([]byte, error) {
+func sealKeyringUnerased(root []byte, c ClusterRef, set [16]byte, ring *sealpb.Keyring) ([]byte, error) {
 	aead, err := keyringCipher(root, c, set)
 	if err != nil {
 		return nil, err
@@ -101,31 +101,31 @@ func sealKeyringWithin(root []byte, c ClusterRef, set [16]byte, ring *sealpb.Key
 		return nil, err
 	}
 	defer locked.Wipe(plain)
-	aad := label("spike-ha/seal/1/keyring", keyringContext(c, set)...)
+	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, set)...)
 	return aead.Seal([]byte{keyringFormat}, nil, plain, []byte(aad)), nil
 }
 
-// openKeyring decrypts the result of sealKeyring. Every error wraps ErrKeyring.
+// openKeyring decrypts the result of sealKeyring. Every error wraps ErrKeyringDecrypt.
 func openKeyring(root []byte, c ClusterRef, set [16]byte, sealed []byte) (ring *sealpb.Keyring, err error) {
-	erase.Do(func() { ring, err = openKeyringWithin(root, c, set, sealed) })
+	erase.Do(func() { ring, err = openKeyringUnerased(root, c, set, sealed) })
 	return ring, err
 }
 
-func openKeyringWithin(root []byte, c ClusterRef, set [16]byte, sealed []byte) (*sealpb.Keyring, error) {
+func openKeyringUnerased(root []byte, c ClusterRef, set [16]byte, sealed []byte) (*sealpb.Keyring, error) {
 	switch {
-	case len(sealed) < keyringExtra || len(sealed) > maxKeyring:
-		return nil, fmt.Errorf("%w: it has %d bytes", ErrKeyring, len(sealed))
+	case len(sealed) < keyringOverhead || len(sealed) > maxKeyringBytes:
+		return nil, fmt.Errorf("%w: it has %d bytes", ErrKeyringDecrypt, len(sealed))
 	case sealed[0] != keyringFormat:
-		return nil, fmt.Errorf("%w: format %d is unknown to this version", ErrKeyring, sealed[0])
+		return nil, fmt.Errorf("%w: format %d is unknown to this version", ErrKeyringDecrypt, sealed[0])
 	}
 	aead, err := keyringCipher(root, c, set)
 	if err != nil {
 		return nil, err
 	}
-	aad := label("spike-ha/seal/1/keyring", keyringContext(c, set)...)
+	aad := kdfLabel("spike-ha/seal/1/keyring", keyringContext(c, set)...)
 	plain, err := aead.Open(nil, nil, sealed[1:], []byte(aad))
 	if err != nil {
-		return nil, ErrKeyring
+		return nil, ErrKeyringDecrypt
 	}
 	defer locked.Wipe(plain)
 	return decodeKeyring(plain)
@@ -150,7 +150,7 @@ func decodeKeyring(plain []byte) (*sealpb.Keyring, error) {
 	// notices.
 	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(plain, ring); err != nil {
 		// The cause could contain key bytes.
-		return nil, fmt.Errorf("%w: it is not a keyring", ErrKeyring)
+		return nil, fmt.Errorf("%w: it is not a keyring", ErrKeyringDecrypt)
 	}
 	if err := checkKeyring(ring, plain); err != nil {
 		wipeKeyring(ring)
@@ -166,12 +166,12 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 		last := ""
 		for _, r := range rings {
 			if r.GetPurpose() <= last || len(r.GetPurpose()) > 64 || len(r.GetEpochs()) == 0 {
-				return fmt.Errorf("%w: its purposes are not in order", ErrKeyring)
+				return fmt.Errorf("%w: its purposes are not in order", ErrKeyringDecrypt)
 			}
 			last = r.GetPurpose()
 			for _, e := range r.GetEpochs() {
 				if len(e.GetId()) != epochIDSize || len(e.GetKey()) != keySize || ids[string(e.GetId())] {
-					return fmt.Errorf("%w: it has an impossible epoch", ErrKeyring)
+					return fmt.Errorf("%w: it has an impossible epoch", ErrKeyringDecrypt)
 				}
 				ids[string(e.GetId())] = true
 			}
@@ -182,19 +182,19 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 	}
 	for _, p := range purposes {
 		if !have[p] {
-			return fmt.Errorf("%w: it has no key for %s", ErrKeyring, p)
+			return fmt.Errorf("%w: it has no key for %s", ErrKeyringDecrypt, p)
 		}
 	}
 	if n := len(ring.GetInheritedFrom()); n != 0 && n != 16 {
-		return fmt.Errorf("%w: the share set that its keys were made under has no id", ErrKeyring)
+		return fmt.Errorf("%w: the share set that its keys were made under has no id", ErrKeyringDecrypt)
 	}
 	if len(ids) > maxEpochs {
-		return fmt.Errorf("%w: it has %d epochs", ErrKeyring, len(ids))
+		return fmt.Errorf("%w: it has %d epochs", ErrKeyringDecrypt, len(ids))
 	}
 	again, err := proto.MarshalOptions{Deterministic: true}.Marshal(ring)
 	defer locked.Wipe(again)
 	if err != nil || !bytes.Equal(again, plain) {
-		return fmt.Errorf("%w: it is not in canonical form", ErrKeyring)
+		return fmt.Errorf("%w: it is not in canonical form", ErrKeyringDecrypt)
 	}
 	return nil
 }

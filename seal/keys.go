@@ -20,12 +20,12 @@ const (
 	// maxEncryptions bounds the encryptions of one process id. NIST SP 800-38D allows 2^32 random
 	// nonces of 96 bits under one key. Half of that leaves room for uncounted ones.
 	maxEncryptions = 1 << 31
-	// maxCiphers bounds the cache of derived keys for decryption. Each entry takes about 1 KiB.
+	// maxCachedCiphers bounds the cache of derived keys for decryption. Each entry takes about 1 KiB.
 	// There is one for each combination of epoch and start of a peer.
-	maxCiphers = 2048
-	// maxHashes bounds the caches of HashPath and EncryptName, and maxHashed their names. So they take at
+	maxCachedCiphers = 2048
+	// maxCachedHashes bounds the caches of HashPath and EncryptName, and maxCachedNameLen their names. So they take at
 	// most 32 MiB, whatever callers ask for.
-	maxHashes, maxHashed = 1 << 14, 512
+	maxCachedHashes, maxCachedNameLen = 1 << 14, 512
 )
 
 type (
@@ -37,12 +37,12 @@ type (
 type epoch struct {
 	id      epochID
 	purpose Purpose
-	key     []byte // points into keys.secret
+	key     []byte // points into keys.keyMemory
 }
 
-// keys holds everything that is derived from one root key and one keyring. The keys in it are
+// keySet holds everything that is derived from one root key and one keyring. The keys in it are
 // immutable. It counts its references, and is wiped when the last one is released.
-type keys struct {
+type keySet struct {
 	refs atomic.Int64
 
 	cluster    ClusterRef
@@ -52,19 +52,19 @@ type keys struct {
 	// generation is that of the newest state that is known to have this keyring.
 	generation atomic.Uint64
 
-	root    *locked.Buffer
-	secret  *locked.Buffer     // all epoch keys and the MAC keys
-	epochs  map[epochID]*epoch // every epoch
-	current map[Purpose]*epoch // newest epoch of each purpose
-	macs    map[macKey]*macs   // MACs of every epoch of the MAC purposes
-	limit   uint64             // encryptions per process id
-	writer  atomic.Pointer[writer]
-	renewal sync.Mutex // held while a new writer is made
-	proofs  proofKeys
+	root           *locked.Buffer
+	keyMemory      *locked.Buffer      // all epoch keys and the MAC keys
+	epochs         map[epochID]*epoch  // every epoch
+	current        map[Purpose]*epoch  // newest epoch of each purpose
+	macs           map[macKey]*macPool // MACs of every epoch of the MAC purposes
+	maxEncryptions uint64              // encryptions per process id
+	encryptor      atomic.Pointer[encryptor]
+	encryptorMu    sync.Mutex // held while a new writer is made
+	proofs         proofKeys
 
-	// prior holds the previous keys for a while, then nil. Operations that began earlier may have
+	// previous holds the previous keys for a while, then nil. Operations that began earlier may have
 	// records whose key is archived by now.
-	prior atomic.Pointer[keys]
+	previous atomic.Pointer[keySet]
 
 	ciphers *cache[cipherKey, cipher.AEAD] // derived keys that have opened something
 	hashes  *cache[string, string]         // results of HashPath by name; both were allocated within erase.Do
@@ -81,36 +81,36 @@ type macKey struct {
 	use   string
 }
 
-// writer has what this process encrypts with: one process id, its subkeys, and a count of their
+// encryptor has what this process encrypts with: one process id, its subkeys, and a count of their
 // uses.
-type writer struct {
+type encryptor struct {
 	process processID
 	used    atomic.Uint64
-	ciphers map[Purpose]*writeCipher
+	ciphers map[Purpose]*epochCipher
 }
 
-type writeCipher struct {
+type epochCipher struct {
 	epoch epochID
 	aead  cipher.AEAD
 }
 
 // macUses is the use of the MACs of each purpose.
-var macUses = map[Purpose]string{Path: useToken, AuditPath: useAuditPath, TokenMAC: useFingerprint, Archive: useArchiveName}
+var macUses = map[Purpose]string{PurposePath: useToken, PurposeAuditPath: useAuditPath, PurposeTokenMAC: useFingerprint, PurposeArchive: useArchiveName}
 
-// newKeys opens the keyring of st with root, and takes over root. The caller gets one reference.
-func newKeys(root *locked.Buffer, st State, limit uint64) (*keys, error) {
+// newKeySet opens the keyring of st with root, and takes over root. The caller gets one reference.
+func newKeySet(root *locked.Buffer, st State, limit uint64) (*keySet, error) {
 	ring, err := openKeyring(root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	if err != nil {
 		root.Destroy()
 		return nil, err
 	}
 	defer wipeKeyring(ring)
-	k := &keys{
-		cluster: st.Cluster, set: *st.Committed, keyringSum: [32]byte(sum(st.Keyring)), inherited: len(ring.GetInheritedFrom()) > 0,
-		root: root, limit: limit,
+	k := &keySet{
+		cluster: st.Cluster, set: *st.Committed, keyringSum: [32]byte(sha256Sum(st.Keyring)), inherited: len(ring.GetInheritedFrom()) > 0,
+		root: root, maxEncryptions: limit,
 		epochs: make(map[epochID]*epoch), current: make(map[Purpose]*epoch),
-		macs: make(map[macKey]*macs), ciphers: newCache[cipherKey, cipher.AEAD](maxCiphers), hashes: newCache[string, string](maxHashes),
-		names: newCache[string, string](maxHashes),
+		macs: make(map[macKey]*macPool), ciphers: newCache[cipherKey, cipher.AEAD](maxCachedCiphers), hashes: newCache[string, string](maxCachedHashes),
+		names: newCache[string, string](maxCachedHashes),
 	}
 	k.refs.Store(1)
 	k.generation.Store(st.Generation)
@@ -119,17 +119,17 @@ func newKeys(root *locked.Buffer, st State, limit uint64) (*keys, error) {
 		k.release()
 		return nil, err
 	}
-	w, err := k.newWriter()
+	w, err := k.newEncryptor()
 	if err != nil {
 		k.release()
 		return nil, err
 	}
-	k.writer.Store(w)
+	k.encryptor.Store(w)
 	return k, nil
 }
 
 // load copies the keyring into locked memory and derives the MAC keys.
-func (k *keys) load(ring *sealpb.Keyring) error {
+func (k *keySet) load(ring *sealpb.Keyring) error {
 	size := 0
 	for _, r := range ring.GetRings() {
 		size += len(r.GetEpochs()) * keySize
@@ -137,8 +137,8 @@ func (k *keys) load(ring *sealpb.Keyring) error {
 			size += len(r.GetEpochs()) * keySize
 		}
 	}
-	k.secret = locked.New(size)
-	free := k.secret.Bytes()
+	k.keyMemory = locked.New(size)
+	free := k.keyMemory.Bytes()
 	store := func(key []byte) []byte {
 		at := free[:keySize:keySize]
 		free = free[keySize:]
@@ -154,11 +154,11 @@ func (k *keys) load(ring *sealpb.Keyring) error {
 				k.current[p] = ep
 			}
 			if use := macUses[p]; use != "" {
-				derived, err := hkdf.Key(sha256.New, ep.key, nil, label("spike-ha/seal/1/mac-key", []byte(use), ep.id[:]), keySize)
+				derived, err := hkdf.Key(sha256.New, ep.key, nil, kdfLabel("spike-ha/seal/1/mac-key", []byte(use), ep.id[:]), keySize)
 				if err != nil {
 					return fmt.Errorf("seal: deriving a MAC key: %w", err)
 				}
-				k.macs[macKey{ep.id, use}] = newMACs(store(derived))
+				k.macs[macKey{ep.id, use}] = newMACPool(store(derived))
 				locked.Wipe(derived)
 			}
 		}
@@ -167,7 +167,7 @@ func (k *keys) load(ring *sealpb.Keyring) error {
 }
 
 // copyRoot returns a copy of the root key in a new buffer.
-func (k *keys) copyRoot() *locked.Buffer {
+func (k *keySet) copyRoot() *locked.Buffer {
 	root := locked.New(len(k.root.Bytes()))
 	// Copies through registers, which Do clears.
 	erase.Do(func() { copy(root.Bytes(), k.root.Bytes()) })
@@ -175,7 +175,7 @@ func (k *keys) copyRoot() *locked.Buffer {
 }
 
 // retain adds a reference. It returns false if the last reference was already released.
-func (k *keys) retain() bool {
+func (k *keySet) retain() bool {
 	for {
 		n := k.refs.Load()
 		if n == 0 {
@@ -188,31 +188,31 @@ func (k *keys) retain() bool {
 }
 
 // release gives a reference back. The last release wipes the keys.
-func (k *keys) release() {
+func (k *keySet) release() {
 	if k.refs.Add(-1) != 0 {
 		return
 	}
-	k.forget()
+	k.releasePrevious()
 	k.root.Destroy()
-	k.secret.Destroy()
+	k.keyMemory.Destroy()
 	k.proofs.keys.Destroy()
-	k.writer.Store(nil)
+	k.encryptor.Store(nil)
 	k.macs, k.ciphers, k.hashes, k.names = nil, nil, nil, nil
-	erase.Soon() // ciphers, MACs and names are on the heap
+	erase.ScheduleGC() // ciphers, MACs and names are on the heap
 }
 
-// forget releases the previous keys.
-func (k *keys) forget() {
-	if p := k.prior.Swap(nil); p != nil {
+// releasePrevious releases the previous keys.
+func (k *keySet) releasePrevious() {
+	if p := k.previous.Swap(nil); p != nil {
 		p.release()
 	}
 }
 
-// derive returns the cipher of one process under one epoch.
-func (e *epoch) derive(process processID) (aead cipher.AEAD, err error) {
+// deriveCipher returns the cipher of one process under one epoch.
+func (e *epoch) deriveCipher(process processID) (aead cipher.AEAD, err error) {
 	erase.Do(func() {
 		var key []byte
-		key, err = hkdf.Key(sha256.New, e.key, nil, label("spike-ha/seal/1/record-key", []byte(e.purpose), e.id[:], process[:]), keySize)
+		key, err = hkdf.Key(sha256.New, e.key, nil, kdfLabel("spike-ha/seal/1/record-key", []byte(e.purpose), e.id[:], process[:]), keySize)
 		if err != nil {
 			err = fmt.Errorf("seal: deriving a record key: %w", err)
 			return
@@ -223,70 +223,70 @@ func (e *epoch) derive(process processID) (aead cipher.AEAD, err error) {
 	return aead, err
 }
 
-func (k *keys) newWriter() (*writer, error) {
-	w := &writer{ciphers: make(map[Purpose]*writeCipher, len(k.current))}
+func (k *keySet) newEncryptor() (*encryptor, error) {
+	w := &encryptor{ciphers: make(map[Purpose]*epochCipher, len(k.current))}
 	rand.Read(w.process[:])
 	for p, e := range k.current {
-		aead, err := e.derive(w.process)
+		aead, err := e.deriveCipher(w.process)
 		if err != nil {
 			return nil, err
 		}
-		w.ciphers[p] = &writeCipher{epoch: e.id, aead: aead}
+		w.ciphers[p] = &epochCipher{epoch: e.id, aead: aead}
 	}
 	return w, nil
 }
 
-// writing counts one encryption and returns the writer to encrypt with. It counts all uses of the
+// nextEncryptor counts one encryption and returns the writer to encrypt with. It counts all uses of the
 // process id together, which is stricter than one count per subkey.
-func (k *keys) writing() (*writer, error) {
-	w := k.writer.Load()
-	if w.used.Add(1) <= k.limit {
+func (k *keySet) nextEncryptor() (*encryptor, error) {
+	w := k.encryptor.Load()
+	if w.used.Add(1) <= k.maxEncryptions {
 		return w, nil
 	}
-	k.renewal.Lock()
-	defer k.renewal.Unlock()
-	if w = k.writer.Load(); w.used.Add(1) <= k.limit {
+	k.encryptorMu.Lock()
+	defer k.encryptorMu.Unlock()
+	if w = k.encryptor.Load(); w.used.Add(1) <= k.maxEncryptions {
 		return w, nil // another goroutine has renewed it in the meantime
 	}
-	w, err := k.newWriter()
+	w, err := k.newEncryptor()
 	if err != nil {
 		return nil, err
 	}
 	w.used.Store(1)
-	k.writer.Store(w)
+	k.encryptor.Store(w)
 	return w, nil
 }
 
-// open decrypts a record that the given process encrypted under an epoch of purpose p. It caches a
+// decrypt decrypts a record that the given process encrypted under an epoch of purpose p. It caches a
 // derived key only after a successful decryption. So invented process ids cannot evict useful keys.
-func (k *keys) open(p Purpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
+func (k *keySet) decrypt(p Purpose, id epochID, process processID, sealed, aad []byte) ([]byte, error) {
 	e := k.epochs[id]
 	if e == nil {
-		if prior := k.prior.Load(); prior != nil && prior.retain() {
+		if prior := k.previous.Load(); prior != nil && prior.retain() {
 			defer prior.release()
-			return prior.open(p, id, process, sealed, aad)
+			return prior.decrypt(p, id, process, sealed, aad)
 		}
 	}
 	if e == nil || e.purpose != p {
-		return nil, ErrOpen
+		return nil, ErrDecrypt
 	}
 	at := cipherKey{id, process}
 	aead, cached := k.ciphers.get(at)
 	if !cached {
 		var err error
-		if aead, err = e.derive(process); err != nil {
+		if aead, err = e.deriveCipher(process); err != nil {
 			return nil, err
 		}
 	}
 	if len(sealed) < nonceSize+tagSize {
-		return nil, ErrOpen
+		return nil, ErrDecrypt
 	}
 	plain := make([]byte, 0, len(sealed)-nonceSize-tagSize)
 	var err error
 	// Allocates nothing, because plain is large enough.
 	erase.Do(func() { plain, err = aead.Open(plain, nil, sealed, aad) })
 	if err != nil {
-		return nil, ErrOpen
+		return nil, ErrDecrypt
 	}
 	if !cached {
 		k.ciphers.put(at, aead)
@@ -295,13 +295,13 @@ func (k *keys) open(p Purpose, id epochID, process processID, sealed, aad []byte
 }
 
 // belongsTo reports whether k has the keys of the state's committed set.
-func (k *keys) belongsTo(st State) bool {
+func (k *keySet) belongsTo(st State) bool {
 	return st.Committed != nil && k.cluster == st.Cluster && k.set.ID == st.Committed.ID
 }
 
 // canServe reports whether k has all keys that the records of st may need. After a restore, they may
 // need keys that were archived.
-func (k *keys) canServe(st State) bool {
+func (k *keySet) canServe(st State) bool {
 	for _, e := range st.Epochs {
 		if have := k.current[e.Purpose]; have == nil || !bytes.Equal(have.id[:], e.ID) {
 			return false
@@ -310,7 +310,7 @@ func (k *keys) canServe(st State) bool {
 	return len(st.Epochs) > 0 && st.Generation <= k.generation.Load()
 }
 
-// upToDate reports whether k has the keyring of the state, so that nothing needs reloading.
-func (k *keys) upToDate(st State) bool {
-	return k.belongsTo(st) && bytes.Equal(k.keyringSum[:], sum(st.Keyring))
+// isUpToDate reports whether k has the keyring of the state, so that nothing needs reloading.
+func (k *keySet) isUpToDate(st State) bool {
+	return k.belongsTo(st) && bytes.Equal(k.keyringSum[:], sha256Sum(st.Keyring))
 }

@@ -71,7 +71,7 @@ func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte
 	return run(l.afterBegin)
 }
 
-func (l *ledger) Commit(_ context.Context, c seal.Commitment, generation uint64) error {
+func (l *ledger) Commit(_ context.Context, c seal.ShareSetCommit, generation uint64) error {
 	if err := run(l.beforeCommit); err != nil {
 		return err
 	}
@@ -119,7 +119,7 @@ func (l *ledger) Replace(_ context.Context, id [16]byte, was, keyring []byte, ep
 		return seal.ErrOperatorSealed
 	case l.state.Pending != nil:
 		l.mu.Unlock()
-		return seal.ErrPending
+		return seal.ErrShareSetPending
 	case l.state.Committed == nil || l.state.Committed.ID != id || !bytes.Equal(l.state.Keyring, was):
 		l.mu.Unlock()
 		return seal.ErrSuperseded
@@ -135,7 +135,7 @@ type memKeeper struct {
 	name string
 
 	mu      sync.Mutex // an unsealing may still ask after its caller has continued
-	shares  map[seal.Slot][]byte
+	shares  map[seal.ShareRef][]byte
 	settled [][16]byte
 	placed  int
 	fetches int
@@ -170,7 +170,7 @@ func (k *memKeeper) enter(ctx context.Context) error {
 	return nil
 }
 
-func (k *memKeeper) Place(ctx context.Context, s seal.Slot, share []byte) error {
+func (k *memKeeper) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
 	if err := k.enter(ctx); err != nil {
 		return err
 	}
@@ -181,19 +181,19 @@ func (k *memKeeper) Place(ctx context.Context, s seal.Slot, share []byte) error 
 	k.placed++
 	k.shares[s] = slices.Clone(share)
 	if k.forgetful {
-		k.shares = make(map[seal.Slot][]byte)
+		k.shares = make(map[seal.ShareRef][]byte)
 	}
 	return nil
 }
 
-func (k *memKeeper) Fetch(ctx context.Context, s seal.Slot) ([]byte, error) {
+func (k *memKeeper) Fetch(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	k.mu.Lock()
 	k.fetches++
 	k.mu.Unlock()
 	return k.share(ctx, s)
 }
 
-func (k *memKeeper) share(ctx context.Context, s seal.Slot) ([]byte, error) {
+func (k *memKeeper) share(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	if err := k.enter(ctx); err != nil {
 		return nil, err
 	}
@@ -209,12 +209,12 @@ func (k *memKeeper) share(ctx context.Context, s seal.Slot) ([]byte, error) {
 		}
 		return share, nil
 	case len(k.shares) > 0:
-		return nil, seal.ErrOtherSet
+		return nil, seal.ErrOtherShareSet
 	}
 	return nil, seal.ErrNoShare
 }
 
-func (k *memKeeper) Settle(ctx context.Context, c seal.ClusterRef, set [16]byte, _ uint64) error {
+func (k *memKeeper) Activate(ctx context.Context, c seal.ClusterRef, set [16]byte, _ uint64) error {
 	if err := k.enter(ctx); err != nil {
 		return err
 	}
@@ -235,7 +235,7 @@ func (k *memKeeper) Settle(ctx context.Context, c seal.ClusterRef, set [16]byte,
 	return nil
 }
 
-func (k *memKeeper) Prove(ctx context.Context, s seal.Slot, nonce [32]byte) (proof [32]byte, err error) {
+func (k *memKeeper) Prove(ctx context.Context, s seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
 	k.mu.Lock()
 	k.proofs++
 	k.mu.Unlock()
@@ -246,7 +246,7 @@ func (k *memKeeper) Prove(ctx context.Context, s seal.Slot, nonce [32]byte) (pro
 	return seal.Proof(share, s, k.name, nonce), nil
 }
 
-func (k *memKeeper) Holds(ctx context.Context) (slots []seal.Slot, err error) {
+func (k *memKeeper) ListShares(ctx context.Context) (slots []seal.ShareRef, err error) {
 	if err := k.enter(ctx); err != nil {
 		return nil, err
 	}
@@ -257,7 +257,7 @@ func (k *memKeeper) Holds(ctx context.Context) (slots []seal.Slot, err error) {
 func (k *memKeeper) restart() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.shares = make(map[seal.Slot][]byte)
+	k.shares = make(map[seal.ShareRef][]byte)
 }
 
 type keepers []*memKeeper
@@ -265,7 +265,7 @@ type keepers []*memKeeper
 func newKeepers(n int) keepers {
 	var out keepers
 	for i := range n {
-		out = append(out, &memKeeper{name: fmt.Sprintf("keeper-%d", i+1), shares: make(map[seal.Slot][]byte)})
+		out = append(out, &memKeeper{name: fmt.Sprintf("keeper-%d", i+1), shares: make(map[seal.ShareRef][]byte)})
 	}
 	return out
 }
@@ -288,7 +288,7 @@ type world struct {
 func newWorld(t testing.TB, n, threshold int) *world {
 	t.Helper()
 	w := &world{newLedger(), newKeepers(n), seal.New(seal.Config{Logger: quiet})}
-	if err := w.first.Initialise(context.Background(), w.ledger, seal.Split{Keepers: w.all(), Shares: n, Threshold: threshold, AllowSingleShare: true}); err != nil {
+	if err := w.first.Initialize(context.Background(), w.ledger, seal.SplitOptions{Keepers: w.all(), Shares: n, Threshold: threshold, AllowSingleShare: true}); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(w.first.Lock)
@@ -297,10 +297,10 @@ func newWorld(t testing.TB, n, threshold int) *world {
 
 // rotate gives the cluster new keys, and makes s use them.
 func rotate(s *seal.Seal, l *ledger) error {
-	if err := s.Rotate(context.Background(), l, seal.Rotatable); err != nil {
+	if err := s.Rotate(context.Background(), l, seal.RotatablePurposes); err != nil {
 		return err
 	}
-	return s.Follow(l.now())
+	return s.ReloadKeyring(l.now())
 }
 
 // retire gives the cluster new keys, and archives the previous data keys.
@@ -309,11 +309,11 @@ func (w *world) retire(t *testing.T) {
 	if err := rotate(w.first, w.ledger); err != nil {
 		t.Fatal(err)
 	}
-	retired, err := w.first.RetiredEpochs(seal.Data)
+	retired, err := w.first.RetiredEpochs(seal.PurposeData)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := w.first.Archive(t.Context(), w.ledger, seal.Data, retired, w.now().Generation); err != nil {
+	if err := w.first.ArchiveKeys(t.Context(), w.ledger, seal.PurposeData, retired, w.now().Generation); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -333,12 +333,12 @@ func noError(t *testing.T, err error) {
 	}
 }
 
-// collected returns a Collector with all recovery shares.
-func (w *world) collected(t *testing.T) *seal.Collector {
+// collected returns a ShareCollector with all recovery shares.
+func (w *world) collected(t *testing.T) *seal.ShareCollector {
 	t.Helper()
-	shares, err := w.first.Recovery(w.now())
+	shares, err := w.first.RecoveryShares(w.now())
 	noError(t, err)
-	c := seal.NewCollector()
+	c := seal.NewShareCollector()
 	t.Cleanup(c.Close)
 	for _, s := range shares {
 		_, err := c.Add(w.now(), s.Index, s.Bytes[:])

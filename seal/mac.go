@@ -26,16 +26,16 @@ const (
 // name under the newest path key, so the state machine does not learn the name. keyID is the id of
 // that key. Tokens of different kinds never collide. Errors: ErrSealed, ErrTooLarge.
 func (s *Seal) Token(kind, name string) (token [32]byte, keyID []byte, err error) {
-	return s.mac(Path, nil, []byte(kind), []byte(name))
+	return s.mac(PurposePath, nil, []byte(kind), []byte(name))
 }
 
-// TokenUnder is Token under an older path key. Errors: as Token, and ErrPurpose if the keyring
+// TokenWithKey is Token under an older path key. Errors: as Token, and ErrNoKeyForPurpose if the keyring
 // lacks that key.
-func (s *Seal) TokenUnder(keyID []byte, kind, name string) (token [32]byte, err error) {
+func (s *Seal) TokenWithKey(keyID []byte, kind, name string) (token [32]byte, err error) {
 	if len(keyID) != epochIDSize {
-		return token, fmt.Errorf("%w: no path key has an id of %d bytes", ErrPurpose, len(keyID))
+		return token, fmt.Errorf("%w: no path key has an id of %d bytes", ErrNoKeyForPurpose, len(keyID))
 	}
-	token, _, err = s.mac(Path, keyID, []byte(kind), []byte(name))
+	token, _, err = s.mac(PurposePath, keyID, []byte(kind), []byte(name))
 	return token, err
 }
 
@@ -55,11 +55,11 @@ func (s *Seal) HashPath(path string) (hashed string, err error) {
 	erase.Do(func() { // the copies of the path must not outlive the keys
 		var h [32]byte
 		var id []byte
-		if h, id, err = k.mac(AuditPath, nil, []byte(path)); err == nil {
-			name, hashed = strings.Clone(path), pathHash(id, h)
+		if h, id, err = k.mac(PurposeAuditPath, nil, []byte(path)); err == nil {
+			name, hashed = strings.Clone(path), formatPathHash(id, h)
 		}
 	})
-	if err == nil && len(name) <= maxHashed {
+	if err == nil && len(name) <= maxCachedNameLen {
 		k.hashes.put(name, hashed)
 	}
 	return hashed, err
@@ -75,27 +75,27 @@ func (s *Seal) HashPaths(path string) ([]string, error) {
 	defer k.release()
 	var list []string
 	for id, e := range k.epochs {
-		if e.purpose != AuditPath {
+		if e.purpose != PurposeAuditPath {
 			continue
 		}
-		h, _, err := k.mac(AuditPath, id[:], []byte(path))
+		h, _, err := k.mac(PurposeAuditPath, id[:], []byte(path))
 		if err != nil {
 			return nil, err
 		}
-		list = append(list, pathHash(id[:], h))
+		list = append(list, formatPathHash(id[:], h))
 	}
 	slices.Sort(list)
 	return list, nil
 }
 
-func pathHash(id []byte, h [32]byte) string {
+func formatPathHash(id []byte, h [32]byte) string {
 	return hex.EncodeToString(id) + "." + hex.EncodeToString(h[:16])
 }
 
 // Fingerprint returns a MAC over a list of byte strings. Only equal lists have equal fingerprints.
 // They are the same on every peer until the token-mac key changes. Errors: ErrSealed, ErrTooLarge.
 func (s *Seal) Fingerprint(parts ...[]byte) ([32]byte, error) {
-	f, _, err := s.mac(TokenMAC, nil, parts...)
+	f, _, err := s.mac(PurposeTokenMAC, nil, parts...)
 	return f, err
 }
 
@@ -110,12 +110,12 @@ func (s *Seal) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID [
 
 // mac computes HMAC-SHA-256 over the parts, each after its length. id is an epoch of p, or nil for
 // the newest.
-func (k *keys) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
+func (k *keySet) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID []byte, err error) {
 	size := 0
 	for _, part := range parts {
 		size += len(part)
 	}
-	if size > MaxPlaintext || (p != TokenMAC && size > 2*maxName) {
+	if size > MaxPlaintext || (p != PurposeTokenMAC && size > 2*maxNameLen) {
 		return out, nil, fmt.Errorf("%w: a name of %d bytes", ErrTooLarge, size)
 	}
 	at := k.current[p].id // exists, because checkKeyring requires every purpose
@@ -124,7 +124,7 @@ func (k *keys) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID [
 	}
 	macs := k.macs[macKey{at, macUses[p]}]
 	if macs == nil {
-		return out, nil, fmt.Errorf("%w: the keyring holds no %s key %x", ErrPurpose, p, at)
+		return out, nil, fmt.Errorf("%w: the keyring holds no %s key %x", ErrNoKeyForPurpose, p, at)
 	}
 	h := macs.idle.Get().(hash.Hash)
 	var length [4]byte
@@ -141,14 +141,14 @@ func (k *keys) mac(p Purpose, id []byte, parts ...[]byte) (out [32]byte, keyID [
 	return out, slices.Clone(at[:]), nil
 }
 
-// macs are reusable MACs under one key. They are made within erase.Do, because a new MAC holds its
+// macPool are reusable MACs under one key. They are made within erase.Do, because a new MAC holds its
 // key twice, under masks.
-type macs struct{ idle sync.Pool }
+type macPool struct{ idle sync.Pool }
 
-// newMACs returns the MACs under key. It does not copy key, which must stay valid in locked memory
+// newMACPool returns the MACs under key. It does not copy key, which must stay valid in locked memory
 // while the MACs are in use.
-func newMACs(key []byte) *macs {
-	m := &macs{}
+func newMACPool(key []byte) *macPool {
+	m := &macPool{}
 	m.idle.New = func() (h any) {
 		erase.Do(func() {
 			mac := hmac.New(sha256.New, key)

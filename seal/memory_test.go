@@ -180,7 +180,7 @@ func (c *childProcess) keep(from io.Reader, to io.Writer) {
 		case 'v':
 			var nonce [32]byte
 			io.ReadFull(from, nonce[:])
-			proof := seal.Proof(c.shares[set][index], seal.Slot{Cluster: newLedger().state.Cluster, Set: set, Index: index}, pipedKeeper{index}.Name(), nonce)
+			proof := seal.Proof(c.shares[set][index], seal.ShareRef{Cluster: newLedger().state.Cluster, Set: set, Index: index}, pipedKeeper{index}.Name(), nonce)
 			to.Write(proof[:])
 		}
 		c.mu.Unlock()
@@ -237,7 +237,7 @@ var turn = make(chan struct{}, 1)
 
 func (k pipedKeeper) Name() string { return fmt.Sprintf("keeper-%d", k.index) }
 
-func (k pipedKeeper) Place(_ context.Context, s seal.Slot, share []byte) error {
+func (k pipedKeeper) Place(_ context.Context, s seal.ShareRef, share []byte) error {
 	turn <- struct{}{}
 	defer func() { <-turn }()
 	k.ask('p', s)
@@ -245,7 +245,7 @@ func (k pipedKeeper) Place(_ context.Context, s seal.Slot, share []byte) error {
 	return err
 }
 
-func (k pipedKeeper) Fetch(_ context.Context, s seal.Slot) ([]byte, error) {
+func (k pipedKeeper) Fetch(_ context.Context, s seal.ShareRef) ([]byte, error) {
 	turn <- struct{}{}
 	defer func() { <-turn }()
 	k.ask('f', s)
@@ -254,9 +254,9 @@ func (k pipedKeeper) Fetch(_ context.Context, s seal.Slot) ([]byte, error) {
 	return share, err
 }
 
-func (pipedKeeper) Settle(context.Context, seal.ClusterRef, [16]byte, uint64) error { return nil }
+func (pipedKeeper) Activate(context.Context, seal.ClusterRef, [16]byte, uint64) error { return nil }
 
-func (k pipedKeeper) Prove(_ context.Context, s seal.Slot, nonce [32]byte) (proof [32]byte, err error) {
+func (k pipedKeeper) Prove(_ context.Context, s seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
 	turn <- struct{}{}
 	defer func() { <-turn }()
 	k.ask('v', s)
@@ -265,11 +265,11 @@ func (k pipedKeeper) Prove(_ context.Context, s seal.Slot, nonce [32]byte) (proo
 	return proof, err
 }
 
-func (pipedKeeper) ask(op byte, s seal.Slot) {
+func (pipedKeeper) ask(op byte, s seal.ShareRef) {
 	toKeepers.Write(append([]byte{op, byte(s.Index)}, s.Set[:]...))
 }
 
-func (pipedKeeper) Holds(context.Context) ([]seal.Slot, error) { return nil, nil }
+func (pipedKeeper) ListShares(context.Context) ([]seal.ShareRef, error) { return nil, nil }
 
 // forgetfulKeeper starts without its share.
 type forgetfulKeeper struct {
@@ -277,19 +277,19 @@ type forgetfulKeeper struct {
 	has bool
 }
 
-func (k *forgetfulKeeper) Place(ctx context.Context, s seal.Slot, share []byte) error {
+func (k *forgetfulKeeper) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
 	k.has = true
 	return k.pipedKeeper.Place(ctx, s, share)
 }
 
-func (k *forgetfulKeeper) Prove(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error) {
+func (k *forgetfulKeeper) Prove(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	if !k.has {
 		return [32]byte{}, seal.ErrNoShare
 	}
 	return k.pipedKeeper.Prove(ctx, s, nonce)
 }
 
-func (k *forgetfulKeeper) Fetch(ctx context.Context, s seal.Slot) ([]byte, error) {
+func (k *forgetfulKeeper) Fetch(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	if !k.has {
 		return nil, seal.ErrNoShare
 	}
@@ -308,7 +308,7 @@ func child(how string) error {
 	out := told{}
 	ctx := context.Background()
 	steps := []func() error{
-		func() error { return s.Initialise(ctx, l, seal.Split{Keepers: ks, Shares: 5, Threshold: 3}) },
+		func() error { return s.Initialize(ctx, l, seal.SplitOptions{Keepers: ks, Shares: 5, Threshold: 3}) },
 		func() error { return use(s, &out) },
 		func() error { s.Lock(); return nil },
 		func() error { _, err := s.Unseal(ctx, l.now(), ks); return err },
@@ -324,18 +324,18 @@ func child(how string) error {
 		func() error { return use(s, &out) },
 		func() error { return rotate(s, l) },
 		func() error {
-			ids, err := s.RetiredEpochs(seal.Data)
+			ids, err := s.RetiredEpochs(seal.PurposeData)
 			if err != nil {
 				return err
 			}
-			return s.Archive(ctx, l, seal.Data, ids[:1], l.now().Generation)
+			return s.ArchiveKeys(ctx, l, seal.PurposeData, ids[:1], l.now().Generation)
 		},
-		func() error { return s.Follow(l.now()) },
+		func() error { return s.ReloadKeyring(l.now()) },
 		func() error { _, err := s.Epochs(l.now()); return err },
 		func() error { return use(s, &out) },
 		func() error { out.States = append(out.States, l.now()); return nil },
 		func() error {
-			return s.Rekey(ctx, l, seal.Rekeying{ID: [16]byte{1}, Split: seal.Split{Keepers: ks, Shares: 5, Threshold: 2}, Incarnation: 1})
+			return s.Rekey(ctx, l, seal.RekeyOptions{ID: [16]byte{1}, SplitOptions: seal.SplitOptions{Keepers: ks, Shares: 5, Threshold: 2}, Incarnation: 1})
 		},
 		func() error { _, err := s.Inspect(ctx, l.now(), ks); return err },
 		func() error { return use(s, &out) },
@@ -367,11 +367,11 @@ func child(how string) error {
 
 // restore unseals with exported shares.
 func restore(s *seal.Seal, l *ledger) error {
-	shares, err := s.Recovery(l.now())
+	shares, err := s.RecoveryShares(l.now())
 	if err != nil {
 		return err
 	}
-	c := seal.NewCollector()
+	c := seal.NewShareCollector()
 	for i := range shares[:3] {
 		if _, err := c.Add(l.now(), shares[i].Index, shares[i].Bytes[:]); err != nil {
 			return err
@@ -419,7 +419,7 @@ func use(s *seal.Seal, out *told) error {
 			return err
 		}
 	}
-	record, err := s.Encrypt(seal.Data, seal.AAD{}, nil)
+	record, err := s.Encrypt(seal.PurposeData, seal.AAD{}, nil)
 	if process := seal.Process(record); err == nil && !slices.Contains(out.Processes, process) {
 		out.Processes = append(out.Processes, process)
 	}
@@ -429,7 +429,7 @@ func use(s *seal.Seal, out *told) error {
 	var sealed bytes.Buffer
 	w, err := s.EncryptStream(&sealed)
 	if err == nil {
-		_, err = w.Write(make([]byte, 10*seal.StreamChunk))
+		_, err = w.Write(make([]byte, 10*seal.StreamChunkSize))
 	}
 	if err == nil {
 		err = w.Close()
@@ -446,7 +446,7 @@ func use(s *seal.Seal, out *told) error {
 }
 
 func useOnce(s *seal.Seal, i int) error {
-	for _, p := range []seal.Purpose{seal.Data, seal.Path, seal.Archive, seal.Cipher} {
+	for _, p := range []seal.Purpose{seal.PurposeData, seal.PurposePath, seal.PurposeArchive, seal.PurposeCipher} {
 		a := seal.AAD{Kind: "secret", Version: uint64(i)}
 		record, err := s.Encrypt(p, a, []byte(strings.Repeat("x", i)))
 		if err != nil {
@@ -456,11 +456,11 @@ func useOnce(s *seal.Seal, i int) error {
 			return err
 		}
 	}
-	nonce, ciphertext, err := s.EncryptWire([]byte("value"))
+	nonce, ciphertext, err := s.EncryptDetached([]byte("value"))
 	if err != nil {
 		return err
 	}
-	if _, err := s.DecryptWire(nonce[:], ciphertext); err != nil {
+	if _, err := s.DecryptDetached(nonce[:], ciphertext); err != nil {
 		return err
 	}
 	if _, _, err := s.Token("secret", "a/path"); err != nil {

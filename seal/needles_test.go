@@ -15,11 +15,11 @@ import (
 // derived from it, for the given processes and stream headers.
 func Needles(t testing.TB, st State, shares map[int][]byte, processes [][processIDSize]byte, streams [][]byte, add func(name string, key []byte)) {
 	t.Helper()
-	var points []point
+	var points []indexedShare
 	for i, share := range shares {
 		add(fmt.Sprintf("share %d", i), share)
 		if len(points) < st.Committed.Threshold {
-			points = append(points, point{i, share})
+			points = append(points, indexedShare{i, share})
 		}
 	}
 	must := func(err error) {
@@ -35,16 +35,16 @@ func Needles(t testing.TB, st State, shares map[int][]byte, processes [][process
 	}
 	derived := func(name string, key []byte, info string, size int) { salted(name, key, nil, info, size) }
 	for i, share := range shares {
-		derived(fmt.Sprintf("proof key %d", i), share, label(useProof), keySize)
+		derived(fmt.Sprintf("proof key %d", i), share, kdfLabel(useProof), keySize)
 	}
-	root, err := join(points)
+	root, err := combineShares(points)
 	must(err)
 	defer root.Destroy()
 	add("root key", root.Bytes())
 	for i := 1; i < st.Committed.Threshold; i++ {
-		derived(fmt.Sprintf("coefficient %d", i), root.Bytes(), label("spike-ha/seal/1/share-coefficient", st.Committed.ID[:], []byte{byte(st.Committed.Threshold), byte(i)}), coefficientBytes)
+		derived(fmt.Sprintf("coefficient %d", i), root.Bytes(), kdfLabel("spike-ha/seal/1/share-coefficient", st.Committed.ID[:], []byte{byte(st.Committed.Threshold), byte(i)}), coefficientBytes)
 	}
-	derived("keyring key", root.Bytes(), label("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.Committed.ID)...), keySize)
+	derived("keyring key", root.Bytes(), kdfLabel("spike-ha/seal/1/keyring-key", keyringContext(st.Cluster, st.Committed.ID)...), keySize)
 	ring, err := openKeyring(root.Bytes(), st.Cluster, st.Committed.ID, st.Keyring)
 	must(err)
 	for _, rings := range [][]*sealpb.Ring{ring.GetRings(), ring.GetArchived()} {
@@ -53,15 +53,15 @@ func Needles(t testing.TB, st State, shares map[int][]byte, processes [][process
 				name := fmt.Sprintf("%s epoch %d", r.GetPurpose(), i)
 				add(name, e.GetKey())
 				if use := macUses[Purpose(r.GetPurpose())]; use != "" {
-					derived(name+" MAC key", e.GetKey(), label("spike-ha/seal/1/mac-key", []byte(use), e.GetId()), keySize)
+					derived(name+" MAC key", e.GetKey(), kdfLabel("spike-ha/seal/1/mac-key", []byte(use), e.GetId()), keySize)
 				}
 				for j, h := range streams {
 					if bytes.Equal(h[1:1+epochIDSize], e.GetId()) {
-						salted(fmt.Sprintf("key of stream %d", j), e.GetKey(), h[streamHeader-saltSize:streamHeader], label("spike-ha/seal/1/stream-key", st.Cluster.ID[:], h[1:1+epochIDSize], h[1+epochIDSize:streamHeader-saltSize]), keySize)
+						salted(fmt.Sprintf("key of stream %d", j), e.GetKey(), h[streamHeaderSize-saltSize:streamHeaderSize], kdfLabel("spike-ha/seal/1/stream-key", st.Cluster.ID[:], h[1:1+epochIDSize], h[1+epochIDSize:streamHeaderSize-saltSize]), keySize)
 					}
 				}
 				for j, process := range processes {
-					derived(fmt.Sprintf("%s record key of process %d", name, j), e.GetKey(), label("spike-ha/seal/1/record-key", []byte(r.GetPurpose()), e.GetId(), process[:]), keySize)
+					derived(fmt.Sprintf("%s record key of process %d", name, j), e.GetKey(), kdfLabel("spike-ha/seal/1/record-key", []byte(r.GetPurpose()), e.GetId(), process[:]), keySize)
 				}
 			}
 		}

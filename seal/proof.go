@@ -26,26 +26,26 @@ const useProof = "spike-ha/seal/1/share-proof"
 
 // Proof returns the answer to a challenge: HMAC-SHA-256 under HKDF-SHA-256(share) over nonce, slot
 // and the Keeper's name.
-func Proof(share []byte, slot Slot, keeper string, nonce [32]byte) (proof [32]byte) {
+func Proof(share []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	erase.Do(func() {
 		key := proofKey(share)
 		defer locked.Wipe(key)
-		proof = respond(key, slot, keeper, nonce)
+		proof = computeProof(key, slot, keeper, nonce)
 	})
 	return proof
 }
 
 func proofKey(share []byte) []byte {
-	key, err := hkdf.Key(sha256.New, share, nil, label(useProof), keySize)
+	key, err := hkdf.Key(sha256.New, share, nil, kdfLabel(useProof), keySize)
 	if err != nil {
 		panic("seal: a share always has a proof key: " + err.Error())
 	}
 	return key
 }
 
-func respond(key []byte, slot Slot, keeper string, nonce [32]byte) (proof [32]byte) {
+func computeProof(key []byte, slot ShareRef, keeper string, nonce [32]byte) (proof [32]byte) {
 	h := hmac.New(sha256.New, key)
-	h.Write([]byte(label(useProof, nonce[:], slot.Cluster.ID[:], binary.BigEndian.AppendUint64(nil, slot.Cluster.Incarnation),
+	h.Write([]byte(kdfLabel(useProof, nonce[:], slot.Cluster.ID[:], binary.BigEndian.AppendUint64(nil, slot.Cluster.Incarnation),
 		slot.Set[:], binary.BigEndian.AppendUint32(nil, uint32(slot.Index)), []byte(keeper))))
 	h.Sum(proof[:0])
 	return proof
@@ -58,17 +58,17 @@ type proofKeys struct {
 	keys *locked.Buffer // proof keys of shares 1 … n, one after the other; nil until first used
 }
 
-// proving returns the proof keys of k's share set. They are valid while the caller holds its
+// shareProofKeys returns the proof keys of k's share set. They are valid while the caller holds its
 // reference to k.
-func (k *keys) proving() ([]byte, error) {
+func (k *keySet) shareProofKeys() ([]byte, error) {
 	k.proofs.mu.Lock()
 	defer k.proofs.mu.Unlock()
 	if k.proofs.keys == nil {
-		shares, err := k.shares()
+		shares, err := k.computeShares()
 		if err != nil {
 			return nil, err
 		}
-		defer destroy(shares)
+		defer destroyAll(shares)
 		k.proofs.keys = locked.New(len(shares) * keySize)
 		erase.Do(func() {
 			for i, share := range shares {
@@ -81,24 +81,24 @@ func (k *keys) proving() ([]byte, error) {
 	return k.proofs.keys.Bytes(), nil
 }
 
-// shares computes all shares of the set that k's root key belongs to.
-func (k *keys) shares() ([]*locked.Buffer, error) {
-	shares, err := split(k.root.Bytes(), k.set.ID, k.set.Shares, k.set.Threshold)
+// computeShares computes all shares of the set that k's root key belongs to.
+func (k *keySet) computeShares() ([]*locked.Buffer, error) {
+	shares, err := splitRootKey(k.root.Bytes(), k.set.ID, k.set.Shares, k.set.Threshold)
 	if err != nil {
 		return nil, err
 	}
 	for i, share := range shares {
-		if !k.set.fits(i+1, share.Bytes()) {
-			destroy(shares)
-			return nil, ErrRoot
+		if !k.set.matchesShare(i+1, share.Bytes()) {
+			destroyAll(shares)
+			return nil, ErrRootKeyMismatch
 		}
 	}
 	return shares, nil
 }
 
-// verifying returns the keys in use if they can verify the shares of the state's committed set. The
-// caller releases the reference. Errors: ErrSealed, ErrStaleState, ErrRoot.
-func (s *Seal) verifying(st State) (*keys, error) {
+// acquireForShareSet returns the keys in use if they can verify the shares of the state's committed set. The
+// caller releases the reference. Errors: ErrSealed, ErrStaleState, ErrRootKeyMismatch.
+func (s *Seal) acquireForShareSet(st State) (*keySet, error) {
 	k, err := s.acquire()
 	if err != nil {
 		return nil, err
@@ -107,7 +107,7 @@ func (s *Seal) verifying(st State) (*keys, error) {
 	case !k.belongsTo(st):
 		err = ErrStaleState
 	case !slices.Equal(k.set.Fingerprints, st.Committed.Fingerprints):
-		err = ErrRoot // this id has fingerprints of another set, so the state was forged
+		err = ErrRootKeyMismatch // this id has fingerprints of another set, so the state was forged
 	default:
 		return k, nil
 	}
@@ -115,60 +115,60 @@ func (s *Seal) verifying(st State) (*keys, error) {
 	return nil, err
 }
 
-// shares computes all shares of the committed set. The root key of that set must be in use. Errors:
+// computeShares computes all shares of the committed set. The root key of that set must be in use. Errors:
 // as verifying.
-func (s *Seal) shares(st State) ([]*locked.Buffer, error) {
-	k, err := s.verifying(st)
+func (s *Seal) computeShares(st State) ([]*locked.Buffer, error) {
+	k, err := s.acquireForShareSet(st)
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
-	return k.shares()
+	return k.computeShares()
 }
 
-// challenge asks one Keeper to prove its share.
-func challenge(ctx context.Context, st State, a asked, proofs []byte) KeeperReport {
+// challengeKeeper asks one Keeper to prove its share.
+func challengeKeeper(ctx context.Context, st State, a shareHolder, proofs []byte) KeeperReport {
 	if a.keeper == nil {
-		return withoutAddress(a)
+		return noAddressReport(a)
 	}
 	var nonce [32]byte
 	rand.Read(nonce[:])
-	slot := Slot{st.Cluster, st.Committed.ID, a.index}
+	slot := ShareRef{st.Cluster, st.Committed.ID, a.index}
 	proof, err := a.keeper.Prove(ctx, slot, nonce)
 	if err != nil {
-		return failure(a.name, a.index, err)
+		return failureReport(a.name, a.index, err)
 	}
 	var want [32]byte
-	erase.Do(func() { want = respond(proofs[(a.index-1)*keySize:a.index*keySize], slot, a.name, nonce) })
+	erase.Do(func() { want = computeProof(proofs[(a.index-1)*keySize:a.index*keySize], slot, a.name, nonce) })
 	if subtle.ConstantTimeCompare(proof[:], want[:]) != 1 {
-		return KeeperReport{Name: a.name, Index: a.index, Health: Wrong, Detail: "what it gave as proof is not of its share"}
+		return KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "what it gave as proof is not of its share"}
 	}
-	return KeeperReport{Name: a.name, Index: a.index, Health: Good}
+	return KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
 }
 
-// claim asks one Keeper which shares it holds. A sealed process cannot learn more without fetching
+// listKeeperShares asks one Keeper which shares it holds. A sealed process cannot learn more without fetching
 // the share.
-func claim(ctx context.Context, st State, a asked) KeeperReport {
+func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport {
 	if a.keeper == nil {
-		return withoutAddress(a)
+		return noAddressReport(a)
 	}
-	slots, err := a.keeper.Holds(ctx)
+	slots, err := a.keeper.ListShares(ctx)
 	if err != nil {
-		return failure(a.name, a.index, err)
+		return failureReport(a.name, a.index, err)
 	}
-	r := KeeperReport{Name: a.name, Index: a.index, Health: Held, Detail: "it says that it holds its share; an unsealed peer can have it proven"}
+	r := KeeperReport{Name: a.name, Index: a.index, Health: HealthUnverified, Detail: "it says that it holds its share; an unsealed peer can have it proven"}
 	switch {
-	case slices.Contains(slots, Slot{st.Cluster, st.Committed.ID, a.index}):
+	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, a.index}):
 	case len(slots) == 0:
-		r.Health, r.Detail = Empty, ErrNoShare.Error()
-	case slices.ContainsFunc(slots, func(s Slot) bool { return s.Cluster.ID != st.Cluster.ID }):
-		r.Health, r.Detail = Foreign, ErrForeignSet.Error()
+		r.Health, r.Detail = HealthEmpty, ErrNoShare.Error()
+	case slices.ContainsFunc(slots, func(s ShareRef) bool { return s.Cluster.ID != st.Cluster.ID }):
+		r.Health, r.Detail = HealthForeign, ErrOtherCluster.Error()
 	default:
-		r.Health, r.Detail = Stale, ErrOtherSet.Error()
+		r.Health, r.Detail = HealthStale, ErrOtherShareSet.Error()
 	}
 	return r
 }
 
-func withoutAddress(a asked) KeeperReport {
-	return KeeperReport{Name: a.name, Index: a.index, Health: Unreachable, Detail: "this process has no address for it"}
+func noAddressReport(a shareHolder) KeeperReport {
+	return KeeperReport{Name: a.name, Index: a.index, Health: HealthUnreachable, Detail: "this process has no address for it"}
 }

@@ -37,11 +37,11 @@ func inspect(t *testing.T, s *seal.Seal, w *world, want seal.Health) {
 
 // Inspect moves no share. Unsealed, it gets proofs. Sealed, it only asks which shares the Keepers
 // hold.
-func TestLooksMoveNoShare(t *testing.T) {
+func TestInspectTransfersNoShare(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 5, 3)
 	before, proved := w.asked() // during the initialisation
-	inspect(t, w.first, w, seal.Good)
+	inspect(t, w.first, w, seal.HealthGood)
 	if _, err := w.first.Refill(t.Context(), w.now(), w.all()); err != nil {
 		t.Fatal(err)
 	}
@@ -49,17 +49,17 @@ func TestLooksMoveNoShare(t *testing.T) {
 		t.Errorf("%d shares were sent, %d proofs asked for", fetches-before, proofs-proved)
 	}
 	sealed := seal.New(seal.Config{Logger: quiet})
-	inspect(t, sealed, w, seal.Held)
+	inspect(t, sealed, w, seal.HealthUnverified)
 	if fetches, proofs := w.asked(); fetches != before || proofs != proved+10 {
 		t.Errorf("a sealed process had %d shares sent, and asked for %d proofs that it cannot check", fetches-before, proofs-proved-10)
 	}
-	for i, want := range []seal.Health{seal.Empty, seal.Stale, seal.Foreign} {
+	for i, want := range []seal.Health{seal.HealthEmpty, seal.HealthStale, seal.HealthForeign} {
 		w.keepers[i].restart()
-		slot := seal.Slot{Cluster: w.now().Cluster, Set: [16]byte{9}, Index: 1}
-		if want == seal.Foreign {
+		slot := seal.ShareRef{Cluster: w.now().Cluster, Set: [16]byte{9}, Index: 1}
+		if want == seal.HealthForeign {
 			slot.Cluster.ID[0]++
 		}
-		if want != seal.Empty {
+		if want != seal.HealthEmpty {
 			if err := w.keepers[i].Place(t.Context(), slot, make([]byte, 32)); err != nil {
 				t.Fatal(err)
 			}
@@ -72,11 +72,11 @@ func TestLooksMoveNoShare(t *testing.T) {
 }
 
 // A proof answers only one challenge, of one Keeper with one share.
-func TestProofFitsOneQuestion(t *testing.T) {
+func TestProofMatchesOneChallenge(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		bytesOf := func(n int, name string) []byte { return rapid.SliceOfN(rapid.Byte(), n, n).Draw(t, name) }
-		slot := seal.Slot{Cluster: seal.ClusterRef{ID: [16]byte(bytesOf(16, "cluster")), Incarnation: rapid.Uint64().Draw(t, "incarnation")},
+		slot := seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte(bytesOf(16, "cluster")), Incarnation: rapid.Uint64().Draw(t, "incarnation")},
 			Set: [16]byte(bytesOf(16, "set")), Index: rapid.IntRange(1, 255).Draw(t, "index")}
 		share, nonce, name := bytesOf(32, "share"), [32]byte(bytesOf(32, "nonce")), rapid.StringMatching(`[a-z0-9-]{0,12}`).Draw(t, "name")
 		right := seal.Proof(share, slot, name, nonce)
@@ -92,14 +92,16 @@ func TestProofFitsOneQuestion(t *testing.T) {
 			b[at/8] ^= 1 << (at % 8)
 			return b
 		}
-		for what, other := range map[string]func(s *seal.Slot, share *[]byte, nonce *[32]byte, name *string){
-			"share":       func(_ *seal.Slot, b *[]byte, _ *[32]byte, _ *string) { *b = bit(*b) },
-			"nonce":       func(_ *seal.Slot, _ *[]byte, n *[32]byte, _ *string) { *n = [32]byte(bit(n[:])) },
-			"name":        func(_ *seal.Slot, _ *[]byte, _ *[32]byte, n *string) { *n += "x" },
-			"cluster":     func(s *seal.Slot, _ *[]byte, _ *[32]byte, _ *string) { s.Cluster.ID = [16]byte(bit(s.Cluster.ID[:])) },
-			"incarnation": func(s *seal.Slot, _ *[]byte, _ *[32]byte, _ *string) { s.Cluster.Incarnation++ },
-			"set":         func(s *seal.Slot, _ *[]byte, _ *[32]byte, _ *string) { s.Set = [16]byte(bit(s.Set[:])) },
-			"index":       func(s *seal.Slot, _ *[]byte, _ *[32]byte, _ *string) { s.Index++ },
+		for what, other := range map[string]func(s *seal.ShareRef, share *[]byte, nonce *[32]byte, name *string){
+			"share": func(_ *seal.ShareRef, b *[]byte, _ *[32]byte, _ *string) { *b = bit(*b) },
+			"nonce": func(_ *seal.ShareRef, _ *[]byte, n *[32]byte, _ *string) { *n = [32]byte(bit(n[:])) },
+			"name":  func(_ *seal.ShareRef, _ *[]byte, _ *[32]byte, n *string) { *n += "x" },
+			"cluster": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) {
+				s.Cluster.ID = [16]byte(bit(s.Cluster.ID[:]))
+			},
+			"incarnation": func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Cluster.Incarnation++ },
+			"set":         func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Set = [16]byte(bit(s.Set[:])) },
+			"index":       func(s *seal.ShareRef, _ *[]byte, _ *[32]byte, _ *string) { s.Index++ },
 		} {
 			s, b, n, k := slot, share, nonce, name
 			other(&s, &b, &n, &k)
@@ -113,10 +115,10 @@ func TestProofFitsOneQuestion(t *testing.T) {
 // liar is a Keeper that answers challenges with arbitrary data.
 type liar struct {
 	*memKeeper
-	prove func(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error)
+	prove func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error)
 }
 
-func (l liar) Prove(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error) {
+func (l liar) Prove(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	return l.prove(ctx, s, nonce)
 }
 
@@ -127,24 +129,24 @@ func TestLyingKeepers(t *testing.T) {
 	w := newWorld(t, 5, 3)
 	st := w.now()
 	var first *[32]byte
-	lies := map[string]func(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error){
-		"replayed": func(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error) {
+	lies := map[string]func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error){
+		"replayed": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 			if first == nil {
 				proof, _ := w.keepers[0].Prove(ctx, s, nonce)
 				first = &proof
 			}
 			return *first, nil
 		},
-		"by another": func(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error) {
+		"by another": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 			s.Index = 2
 			return w.keepers[1].Prove(ctx, s, nonce)
 		},
-		"in another's name": func(ctx context.Context, s seal.Slot, nonce [32]byte) ([32]byte, error) {
+		"in another's name": func(ctx context.Context, s seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 			share, err := w.keepers[0].Fetch(ctx, s)
 			return seal.Proof(share, s, "keeper-9", nonce), err
 		},
-		"nothing":   func(context.Context, seal.Slot, [32]byte) ([32]byte, error) { return [32]byte{}, nil },
-		"the nonce": func(_ context.Context, _ seal.Slot, nonce [32]byte) ([32]byte, error) { return nonce, nil },
+		"nothing":   func(context.Context, seal.ShareRef, [32]byte) ([32]byte, error) { return [32]byte{}, nil },
+		"the nonce": func(_ context.Context, _ seal.ShareRef, nonce [32]byte) ([32]byte, error) { return nonce, nil },
 	}
 	for name, lie := range lies {
 		ks := w.all()
@@ -155,7 +157,7 @@ func TestLyingKeepers(t *testing.T) {
 			}
 		}
 		reports, err := w.first.Inspect(t.Context(), st, ks)
-		if err != nil || reports[0].Health != seal.Wrong || seal.Count(reports) != 4 {
+		if err != nil || reports[0].Health != seal.HealthWrongShare || seal.CountHealthy(reports) != 4 {
 			t.Errorf("%s: %+v, %v", name, reports, err)
 		}
 	}
@@ -174,7 +176,7 @@ func TestThrottledKeepersAreLeftAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, r := range reports {
-		if r.Health != seal.Unreachable || r.Refilled || r.Detail != seal.ErrThrottled.Error() {
+		if r.Health != seal.HealthUnreachable || r.Refilled || r.Detail != seal.ErrThrottled.Error() {
 			t.Errorf("%+v", r)
 		}
 	}
@@ -187,7 +189,7 @@ type together struct {
 	other   <-chan struct{}
 }
 
-func (k together) Place(ctx context.Context, s seal.Slot, share []byte) error {
+func (k together) Place(ctx context.Context, s seal.ShareRef, share []byte) error {
 	close(k.offered)
 	select {
 	case <-k.other:
@@ -208,7 +210,7 @@ func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 	ks, one, two := w.all(), make(chan struct{}), make(chan struct{})
 	ks[0], ks[1] = together{w.keepers[0], one, two}, together{w.keepers[1], two, one}
 	reports, err := w.first.Refill(t.Context(), w.now(), ks)
-	if err != nil || !reports[0].Refilled || !reports[1].Refilled || reports[4].Health != seal.Unreachable {
+	if err != nil || !reports[0].Refilled || !reports[1].Refilled || reports[4].Health != seal.HealthUnreachable {
 		t.Fatalf("%+v, %v", reports, err)
 	}
 	counts := func() (placed, settled [5]int) { // one each from the initialisation
@@ -239,7 +241,7 @@ func TestRefillRefusesABadShareSet(t *testing.T) {
 	st := w.now()
 	bad := *st.Committed
 	bad.Threshold = 0
-	for want, set := range map[error]*seal.ShareSet{seal.ErrShareSet: &bad, seal.ErrNotInitialised: nil} {
+	for want, set := range map[error]*seal.ShareSet{seal.ErrInvalidShareSet: &bad, seal.ErrNotInitialized: nil} {
 		st.Committed = set
 		if _, err := w.first.Refill(t.Context(), st, w.all()); !errors.Is(err, want) {
 			t.Errorf("%v, want %v", err, want)
@@ -263,12 +265,12 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 		want   seal.KeeperReport
 		placed int
 	}{
-		{faults{}, seal.KeeperReport{Health: seal.Good}, 0},
-		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.Good}, 0},
-		{faults{fetchErr: seal.ErrNotMember}, seal.KeeperReport{Health: seal.Refusing, Detail: seal.ErrNotMember.Error()}, 1},
-		{faults{fetchErr: seal.ErrForeignSet}, seal.KeeperReport{Health: seal.Foreign, Detail: seal.ErrForeignSet.Error()}, 0},
-		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{Health: seal.Unreachable, Detail: "it did not answer in time"}, 0},
-		{faults{corrupt: true}, seal.KeeperReport{Health: seal.Wrong, Detail: "it does not have the share that it was given"}, 1},
+		{faults{}, seal.KeeperReport{Health: seal.HealthGood}, 0},
+		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.HealthGood}, 0},
+		{faults{fetchErr: seal.ErrNotMember}, seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrNotMember.Error()}, 1},
+		{faults{fetchErr: seal.ErrOtherCluster}, seal.KeeperReport{Health: seal.HealthForeign, Detail: seal.ErrOtherCluster.Error()}, 0},
+		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{Health: seal.HealthUnreachable, Detail: "it did not answer in time"}, 0},
+		{faults{corrupt: true}, seal.KeeperReport{Health: seal.HealthWrongShare, Detail: "it does not have the share that it was given"}, 1},
 	} {
 		k := w.keepers[0]
 		k.faults, k.placed = c.faults, 0
@@ -289,7 +291,7 @@ func TestSealedInspectionOfAbsentKeepers(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	got, err := w.first.Inspect(ctx, withSet(w.now(), func(s *seal.ShareSet) { s.Keepers[2] = "" }), w.all()[1:])
-	want := []seal.Health{seal.Unreachable, seal.Unreachable, seal.Foreign}
+	want := []seal.Health{seal.HealthUnreachable, seal.HealthUnreachable, seal.HealthForeign}
 	if !slices.EqualFunc(got, want, func(r seal.KeeperReport, h seal.Health) bool { return r.Health == h }) {
 		t.Errorf("%+v, %v", got, err)
 	}
@@ -299,7 +301,7 @@ func TestSealedInspectionOfAbsentKeepers(t *testing.T) {
 func TestEachPlacementHasANewChallenge(t *testing.T) {
 	t.Parallel()
 	w, nonces := newWorld(t, 1, 1), map[[32]byte]bool{}
-	k := liar{w.keepers[0], func(_ context.Context, _ seal.Slot, nonce [32]byte) ([32]byte, error) {
+	k := liar{w.keepers[0], func(_ context.Context, _ seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 		nonces[nonce] = true
 		return nonce, nil
 	}}

@@ -20,24 +20,24 @@ import (
 // The incarnation is not part of it, because records outlive a restore.
 
 const (
-	recordFormat = 1
-	nonceSize    = 12
-	tagSize      = 16
-	recordHeader = 1 + epochIDSize + processIDSize
+	recordFormat     = 1
+	nonceSize        = 12
+	tagSize          = 16
+	recordHeaderSize = 1 + epochIDSize + processIDSize
 
 	// Overhead is the difference in length between a sealed record and its plaintext.
-	Overhead = recordHeader + nonceSize + tagSize
+	Overhead = recordHeaderSize + nonceSize + tagSize
 	// MaxPlaintext is the length of the longest plaintext that one call encrypts.
 	MaxPlaintext = 64 << 20
-	// maxName bounds the length of kinds, tokens and names.
-	maxName = 4096
+	// maxNameLen bounds the length of kinds, tokens and names.
+	maxNameLen = 4096
 )
 
-// wireKind separates the records of the cipher API from all others. They have no token or version.
-const wireKind = "cipher-api"
+// cipherAPIKind separates the records of the cipher API from all others. They have no token or version.
+const cipherAPIKind = "cipher-api"
 
 // Encrypt encrypts the plaintext of record a under the newest key of purpose p.
-// Errors: ErrSealed, ErrPurpose, ErrTooLarge.
+// Errors: ErrSealed, ErrNoKeyForPurpose, ErrTooLarge.
 func (s *Seal) Encrypt(p Purpose, a AAD, plaintext []byte) ([]byte, error) {
 	if err := checkSizes(a, len(plaintext)); err != nil {
 		return nil, err
@@ -47,26 +47,26 @@ func (s *Seal) Encrypt(p Purpose, a AAD, plaintext []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer k.release()
-	w, err := k.writing()
+	w, err := k.nextEncryptor()
 	if err != nil {
 		return nil, err
 	}
 	c := w.ciphers[p]
 	if c == nil {
-		return nil, fmt.Errorf("%w: %q", ErrPurpose, p)
+		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
 	out := make([]byte, 0, len(plaintext)+Overhead)
 	out = append(out, recordFormat)
 	out = append(out, c.epoch[:]...)
 	out = append(out, w.process[:]...)
-	aad := additional(k.cluster.ID, a, c.epoch, w.process)
+	aad := encodeAAD(k.cluster.ID, a, c.epoch, w.process)
 	// Allocates nothing, because out is large enough.
 	erase.Do(func() { out = c.aead.Seal(out, nil, plaintext, aad) })
 	return out, nil
 }
 
 // Decrypt decrypts a result of Encrypt for the same purpose and AAD. Any process of the cluster may
-// have encrypted it. Errors: ErrSealed, and ErrOpen for any fault of the bytes.
+// have encrypted it. Errors: ErrSealed, and ErrDecrypt for any fault of the bytes.
 func (s *Seal) Decrypt(p Purpose, a AAD, sealed []byte) ([]byte, error) {
 	k, err := s.acquire()
 	if err != nil {
@@ -74,10 +74,10 @@ func (s *Seal) Decrypt(p Purpose, a AAD, sealed []byte) ([]byte, error) {
 	}
 	defer k.release()
 	if len(sealed) < Overhead || len(sealed) > MaxPlaintext+Overhead || sealed[0] != recordFormat || checkSizes(a, 0) != nil {
-		return nil, ErrOpen
+		return nil, ErrDecrypt
 	}
-	id, process := epochID(sealed[1:1+epochIDSize]), processID(sealed[1+epochIDSize:recordHeader])
-	return k.open(p, id, process, sealed[recordHeader:], additional(k.cluster.ID, a, id, process))
+	id, process := epochID(sealed[1:1+epochIDSize]), processID(sealed[1+epochIDSize:recordHeaderSize])
+	return k.decrypt(p, id, process, sealed[recordHeaderSize:], encodeAAD(k.cluster.ID, a, id, process))
 }
 
 // RecordEpoch returns the id of the epoch that a record is encrypted under, without decrypting it.
@@ -89,7 +89,7 @@ func RecordEpoch(sealed []byte) []byte {
 	return sealed[1 : 1+epochIDSize : 1+epochIDSize]
 }
 
-// Epoch returns the id of the newest key of a purpose. Errors: ErrSealed, ErrPurpose.
+// Epoch returns the id of the newest key of a purpose. Errors: ErrSealed, ErrNoKeyForPurpose.
 func (s *Seal) Epoch(p Purpose) ([]byte, error) {
 	k, err := s.acquire()
 	if err != nil {
@@ -98,60 +98,60 @@ func (s *Seal) Epoch(p Purpose) ([]byte, error) {
 	defer k.release()
 	e := k.current[p]
 	if e == nil {
-		return nil, fmt.Errorf("%w: %q", ErrPurpose, p)
+		return nil, fmt.Errorf("%w: %q", ErrNoKeyForPurpose, p)
 	}
 	return slices.Clone(e.id[:]), nil
 }
 
-// EncryptWire encrypts for the cipher API. There the nonce is a separate field. The key id and the
+// EncryptDetached encrypts for the cipher API. There the nonce is a separate field. The key id and the
 // process id are the first 24 bytes of the ciphertext. Errors: ErrSealed, ErrTooLarge.
-func (s *Seal) EncryptWire(plaintext []byte) (nonce [nonceSize]byte, ciphertext []byte, err error) {
-	sealed, err := s.Encrypt(Cipher, AAD{Kind: wireKind}, plaintext)
+func (s *Seal) EncryptDetached(plaintext []byte) (nonce [nonceSize]byte, ciphertext []byte, err error) {
+	sealed, err := s.Encrypt(PurposeCipher, AAD{Kind: cipherAPIKind}, plaintext)
 	if err != nil {
 		return nonce, nil, err
 	}
 	// format ‖ ids ‖ nonce ‖ rest → ids ‖ rest, in place.
-	copy(nonce[:], sealed[recordHeader:])
-	copy(sealed[1+nonceSize:], sealed[1:recordHeader])
+	copy(nonce[:], sealed[recordHeaderSize:])
+	copy(sealed[1+nonceSize:], sealed[1:recordHeaderSize])
 	return nonce, sealed[1+nonceSize:], nil
 }
 
-// WireOverhead is the difference in length between a ciphertext of EncryptWire, without its nonce,
+// DetachedOverhead is the difference in length between a ciphertext of EncryptDetached, without its nonce,
 // and the plaintext.
-const WireOverhead = Overhead - 1 - nonceSize
+const DetachedOverhead = Overhead - 1 - nonceSize
 
-// DecryptWire decrypts a result of EncryptWire. Errors: ErrSealed, ErrOpen.
-func (s *Seal) DecryptWire(nonce, ciphertext []byte) ([]byte, error) {
-	if len(nonce) != nonceSize || len(ciphertext) < WireOverhead || len(ciphertext) > MaxPlaintext+WireOverhead {
-		if s.Sealed() {
+// DecryptDetached decrypts a result of EncryptDetached. Errors: ErrSealed, ErrDecrypt.
+func (s *Seal) DecryptDetached(nonce, ciphertext []byte) ([]byte, error) {
+	if len(nonce) != nonceSize || len(ciphertext) < DetachedOverhead || len(ciphertext) > MaxPlaintext+DetachedOverhead {
+		if s.IsSealed() {
 			return nil, ErrSealed
 		}
-		return nil, ErrOpen
+		return nil, ErrDecrypt
 	}
 	sealed := make([]byte, 0, len(ciphertext)+1+nonceSize)
 	sealed = append(sealed, recordFormat)
-	sealed = append(sealed, ciphertext[:recordHeader-1]...)
+	sealed = append(sealed, ciphertext[:recordHeaderSize-1]...)
 	sealed = append(sealed, nonce...)
-	sealed = append(sealed, ciphertext[recordHeader-1:]...)
-	return s.Decrypt(Cipher, AAD{Kind: wireKind}, sealed)
+	sealed = append(sealed, ciphertext[recordHeaderSize-1:]...)
+	return s.Decrypt(PurposeCipher, AAD{Kind: cipherAPIKind}, sealed)
 }
 
-// additional returns the AAD of a record. It contains every field after its length, so no two
+// encodeAAD returns the AAD of a record. It contains every field after its length, so no two
 // records share an AAD.
-func additional(cluster [16]byte, a AAD, id epochID, process processID) []byte {
+func encodeAAD(cluster [16]byte, a AAD, id epochID, process processID) []byte {
 	b := make([]byte, 0, 7*4+1+16+len(a.Kind)+len(a.Token)+8+epochIDSize+processIDSize)
-	b = field(b, []byte{recordFormat})
-	b = field(b, cluster[:])
+	b = appendField(b, []byte{recordFormat})
+	b = appendField(b, cluster[:])
 	b = binary.BigEndian.AppendUint32(b, uint32(len(a.Kind)))
 	b = append(b, a.Kind...)
-	b = field(b, a.Token)
+	b = appendField(b, a.Token)
 	b = binary.BigEndian.AppendUint32(b, 8)
 	b = binary.BigEndian.AppendUint64(b, a.Version)
-	b = field(b, id[:])
-	return field(b, process[:])
+	b = appendField(b, id[:])
+	return appendField(b, process[:])
 }
 
-func field(b, f []byte) []byte {
+func appendField(b, f []byte) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(len(f)))
 	return append(b, f...)
 }
@@ -160,8 +160,8 @@ func checkSizes(a AAD, plaintext int) error {
 	if plaintext > MaxPlaintext {
 		return fmt.Errorf("%w: %d bytes of plaintext; at most %d fit", ErrTooLarge, plaintext, MaxPlaintext)
 	}
-	if len(a.Kind) > maxName || len(a.Token) > maxName {
-		return fmt.Errorf("%w: a kind or token of more than %d bytes", ErrTooLarge, maxName)
+	if len(a.Kind) > maxNameLen || len(a.Token) > maxNameLen {
+		return fmt.Errorf("%w: a kind or token of more than %d bytes", ErrTooLarge, maxNameLen)
 	}
 	return nil
 }

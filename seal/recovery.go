@@ -27,18 +27,18 @@ func (r RecoveryShare) String() string { return fmt.Sprintf("share %d (withheld)
 // GoString keeps the share out of logs.
 func (r RecoveryShare) GoString() string { return r.String() }
 
-// Recovery returns all shares of the committed set. It and the shares for Keepers are the only key
+// RecoveryShares returns all shares of the committed set. It and the shares for Keepers are the only key
 // material that leaves this package. The caller encrypts and wipes the shares. Errors:
-// ErrNotInitialised, ErrSealed, ErrStaleState.
-func (s *Seal) Recovery(st State) ([]RecoveryShare, error) {
+// ErrNotInitialized, ErrSealed, ErrStaleState.
+func (s *Seal) RecoveryShares(st State) ([]RecoveryShare, error) {
 	if st.Committed == nil {
-		return nil, ErrNotInitialised
+		return nil, ErrNotInitialized
 	}
-	shares, err := s.shares(st)
+	shares, err := s.computeShares(st)
 	if err != nil {
 		return nil, err
 	}
-	defer destroy(shares)
+	defer destroyAll(shares)
 	var out []RecoveryShare
 	erase.Do(func() {
 		out = make([]RecoveryShare, len(shares))
@@ -56,49 +56,51 @@ func ShareFingerprint(set [16]byte, index int, share []byte) [32]byte {
 	return fingerprint(set, index, share)
 }
 
-// Progress is the progress of a Collector.
-type Progress struct {
+// CollectProgress is the progress of a ShareCollector.
+type CollectProgress struct {
 	Collected int
 	Remaining int
 	Given     []int // indexes of the collected shares, ascending
 	Ready     bool  // enough shares for UnsealWith
 }
 
-// Collector gathers recovery shares, one at a time, in locked memory. It checks each share
+// ShareCollector gathers recovery shares, one at a time, in locked memory. It checks each share
 // separately, so a wrong one is refused and does no harm. If the cluster's share set changes in the
-// meantime, the Collector starts again with the new set. All methods are safe for concurrent use.
-type Collector struct {
+// meantime, the ShareCollector starts again with the new set. All methods are safe for concurrent use.
+type ShareCollector struct {
 	mu      sync.Mutex
 	cluster ClusterRef
 	set     [16]byte
 	shares  map[int]*locked.Buffer // shares by index, all of the set; guarded by mu
 }
 
-// NewCollector returns an empty Collector.
-func NewCollector() *Collector { return &Collector{shares: make(map[int]*locked.Buffer)} }
+// NewShareCollector returns an empty ShareCollector.
+func NewShareCollector() *ShareCollector {
+	return &ShareCollector{shares: make(map[int]*locked.Buffer)}
+}
 
-// Add stores a copy of a share. The Progress is valid with every error except the first two.
-// Errors: ErrNotInitialised, ErrShareSet, ErrShareIndex, ErrWrongShare, ErrForeignShare (the share
-// is of the pending set), ErrDuplicateShare (the Collector already has that index, and keeps it).
-func (c *Collector) Add(st State, index int, share []byte) (Progress, error) {
+// Add stores a copy of a share. The CollectProgress is valid with every error except the first two.
+// Errors: ErrNotInitialized, ErrInvalidShareSet, ErrShareIndex, ErrWrongShare, ErrForeignShare (the share
+// is of the pending set), ErrDuplicateShare (the ShareCollector already has that index, and keeps it).
+func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress, error) {
 	if st.Committed == nil {
-		return Progress{}, ErrNotInitialised
+		return CollectProgress{}, ErrNotInitialized
 	}
 	set := st.Committed
 	if err := set.Validate(); err != nil {
-		return Progress{}, err
+		return CollectProgress{}, err
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cluster != st.Cluster || c.set != set.ID {
-		c.drop()
+		c.wipe()
 		c.cluster, c.set = st.Cluster, set.ID
 	}
 	switch {
 	case index < 1 || index > set.Shares:
 		return c.progress(set), fmt.Errorf("%w: %d; there are shares 1 to %d", ErrShareIndex, index, set.Shares)
-	case !set.fits(index, share):
-		return c.progress(set), whyRefused(st, index, share)
+	case !set.matchesShare(index, share):
+		return c.progress(set), rejectedShareError(st, index, share)
 	case c.shares[index] != nil:
 		return c.progress(set), fmt.Errorf("%w: index %d", ErrDuplicateShare, index)
 	}
@@ -108,32 +110,32 @@ func (c *Collector) Add(st State, index int, share []byte) (Progress, error) {
 	return c.progress(set), nil
 }
 
-// whyRefused returns the error for a refused share, as precisely as the state allows.
-func whyRefused(st State, index int, share []byte) error {
-	if st.Pending != nil && st.Pending.Validate() == nil && st.Pending.fits(index, share) {
+// rejectedShareError returns the error for a refused share, as precisely as the state allows.
+func rejectedShareError(st State, index int, share []byte) error {
+	if st.Pending != nil && st.Pending.Validate() == nil && st.Pending.matchesShare(index, share) {
 		return fmt.Errorf("%w: it is of the set that is being set up and not committed yet", ErrForeignShare)
 	}
 	for i := 1; i <= st.Committed.Shares; i++ {
-		if i != index && st.Committed.fits(i, share) {
+		if i != index && st.Committed.matchesShare(i, share) {
 			return fmt.Errorf("%w: index %d was given and it is share %d", ErrWrongShare, index, i)
 		}
 	}
 	return fmt.Errorf("%w: index %d; check that it was copied whole and is of this cluster's present share set", ErrWrongShare, index)
 }
 
-func (c *Collector) progress(set *ShareSet) Progress {
+func (c *ShareCollector) progress(set *ShareSet) CollectProgress {
 	n := len(c.shares)
-	return Progress{Collected: n, Remaining: max(set.Threshold-n, 0), Given: slices.Sorted(maps.Keys(c.shares)), Ready: n >= set.Threshold}
+	return CollectProgress{Collected: n, Remaining: max(set.Threshold-n, 0), Given: slices.Sorted(maps.Keys(c.shares)), Ready: n >= set.Threshold}
 }
 
-// Close wipes the collected shares. The Collector can be used again.
-func (c *Collector) Close() {
+// Close wipes the collected shares. The ShareCollector can be used again.
+func (c *ShareCollector) Close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.drop()
+	c.wipe()
 }
 
-func (c *Collector) drop() {
+func (c *ShareCollector) wipe() {
 	for i, b := range c.shares {
 		b.Destroy()
 		delete(c.shares, i)
@@ -144,10 +146,10 @@ func (c *Collector) drop() {
 // UnsealWith unseals with collected shares instead of Keepers. After a success it empties the
 // Collector. Errors: as Unseal, and ErrForeignShare if the shares are not of the state's committed
 // set.
-func (s *Seal) UnsealWith(st State, c *Collector) error {
-	ticket := s.ticket()
+func (s *Seal) UnsealWith(st State, c *ShareCollector) error {
+	ticket := s.lockGeneration()
 	began, _ := s.ShareSetInUse()
-	if err := unsealable(st); err != nil {
+	if err := checkUnsealable(st); err != nil {
 		return err
 	}
 	c.mu.Lock()
@@ -156,16 +158,16 @@ func (s *Seal) UnsealWith(st State, c *Collector) error {
 		return fmt.Errorf("%w: the share set changed while shares were collected; feed them again", ErrForeignShare)
 	}
 	if p := c.progress(st.Committed); !p.Ready {
-		return &NotEnoughError{Good: p.Collected, Needed: st.Committed.Threshold}
+		return &NotEnoughSharesError{Good: p.Collected, Needed: st.Committed.Threshold}
 	}
-	points := make([]point, 0, len(c.shares))
+	points := make([]indexedShare, 0, len(c.shares))
 	for index, b := range c.shares {
-		points = append(points, point{index, b.Bytes()})
+		points = append(points, indexedShare{index, b.Bytes()})
 	}
 	sort.Slice(points, func(i, j int) bool { return points[i].index < points[j].index })
 	if err := s.unseal(st, points[:st.Committed.Threshold], ticket, began); err != nil {
 		return err
 	}
-	c.drop()
+	c.wipe()
 	return nil
 }

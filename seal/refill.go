@@ -12,30 +12,30 @@ import (
 
 // Inspect reports the health of the Keepers of the committed set, and changes nothing. If the keys
 // of that set are in use, each Keeper proves its share, and no share is sent. Otherwise each Keeper
-// only names the shares that it holds (Held). Errors: ErrNotInitialised, ErrShareSet, ErrRoot.
+// only names the shares that it holds (HealthUnverified). Errors: ErrNotInitialized, ErrInvalidShareSet, ErrRootKeyMismatch.
 func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	if st.Committed == nil {
-		return nil, ErrNotInitialised
+		return nil, ErrNotInitialized
 	}
 	if err := st.Committed.Validate(); err != nil {
 		return nil, err
 	}
-	k, err := s.verifying(st)
+	k, err := s.acquireForShareSet(st)
 	var proofs []byte
 	switch {
 	case err == nil:
 		defer k.release()
-		if proofs, err = k.proving(); err != nil {
+		if proofs, err = k.shareProofKeys(); err != nil {
 			return nil, err
 		}
 	case !errors.Is(err, ErrSealed) && !errors.Is(err, ErrStaleState):
 		return nil, err
 	}
-	return s.visit(ctx, st, keepers, func(ctx context.Context, a asked) KeeperReport {
+	return s.inspectKeepers(ctx, st, keepers, func(ctx context.Context, a shareHolder) KeeperReport {
 		if k == nil {
-			return claim(ctx, st, a)
+			return listKeeperShares(ctx, st, a)
 		}
-		return challenge(ctx, st, a, proofs)
+		return challengeKeeper(ctx, st, a, proofs)
 	}), nil
 }
 
@@ -49,21 +49,21 @@ func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]Keepe
 // that the rekey settled refuse.
 //
 // Refill may be repeated, and may run on two peers at once. st must be the newest state, read after
-// a read-index round. Errors: ErrNotInitialised, ErrShareSet, ErrSealed, ErrStaleState, ErrRoot. A
+// a read-index round. Errors: ErrNotInitialized, ErrInvalidShareSet, ErrSealed, ErrStaleState, ErrRootKeyMismatch. A
 // Keeper that cannot be refilled only appears in the reports.
 func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	if st.Committed == nil {
-		return nil, ErrNotInitialised
+		return nil, ErrNotInitialized
 	}
 	if err := st.Committed.Validate(); err != nil {
 		return nil, err
 	}
-	k, err := s.verifying(st)
+	k, err := s.acquireForShareSet(st)
 	if err != nil {
 		return nil, err
 	}
 	defer k.release()
-	proofs, err := k.proving()
+	proofs, err := k.shareProofKeys()
 	if err != nil {
 		return nil, err
 	}
@@ -71,18 +71,18 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 	// Computed on first use, because most calls need no share.
 	shares := sync.OnceValues(func() ([]*locked.Buffer, error) {
 		used.Store(true)
-		return k.shares()
+		return k.computeShares()
 	})
 	defer func() {
 		if used.Load() {
 			parts, _ := shares()
-			destroy(parts)
+			destroyAll(parts)
 		}
 	}()
 	failpoint.Hit(failpoint.SealRefillBefore)
-	reports := s.visit(ctx, st, keepers, func(ctx context.Context, a asked) KeeperReport {
-		r := challenge(ctx, st, a, proofs)
-		if !r.Health.Refillable() {
+	reports := s.inspectKeepers(ctx, st, keepers, func(ctx context.Context, a shareHolder) KeeperReport {
+		r := challengeKeeper(ctx, st, a, proofs)
+		if !r.Health.NeedsRefill() {
 			return r
 		}
 		parts, err := shares()
@@ -91,47 +91,47 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 			return r
 		}
 		before := r.Health
-		r = place(ctx, a.keeper, Slot{st.Cluster, st.Committed.ID, a.index}, parts[a.index-1].Bytes())
-		r.Refilled = r.Health == Good
+		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.Committed.ID, a.index}, parts[a.index-1].Bytes())
+		r.Refilled = r.Health == HealthGood
 		s.log.Info("refilling a Keeper", "keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
 		return r
 	})
 	var good []Keeper
-	shareholders, _ := assign(st.Committed, keepers)
+	shareholders, _ := matchKeepers(st.Committed, keepers)
 	for i, a := range shareholders {
-		if reports[i].Health == Good {
+		if reports[i].Health == HealthGood {
 			good = append(good, a.keeper)
 		}
 	}
-	s.Settle(ctx, st, good)
+	s.ActivateShares(ctx, st, good)
 	failpoint.Hit(failpoint.SealRefillAfter)
 	return reports, nil
 }
 
-// Refillable reports whether Refill places the share again at a Keeper in this state.
-func (h Health) Refillable() bool {
-	return h == Empty || h == Wrong || h == Stale || h == Refusing
+// NeedsRefill reports whether Refill places the share again at a Keeper in this state.
+func (h Health) NeedsRefill() bool {
+	return h == HealthEmpty || h == HealthWrongShare || h == HealthStale || h == HealthRefusing
 }
 
-// Count returns the number of good Keepers.
-func Count(reports []KeeperReport) (good int) {
+// CountHealthy returns the number of good Keepers.
+func CountHealthy(reports []KeeperReport) (good int) {
 	for _, r := range reports {
-		if r.Health == Good {
+		if r.Health == HealthGood {
 			good++
 		}
 	}
 	return good
 }
 
-// visit calls look for all Keepers of the set concurrently. It returns their reports in the order
+// inspectKeepers calls look for all Keepers of the set concurrently. It returns their reports in the order
 // of the indexes.
-func (s *Seal) visit(ctx context.Context, st State, keepers []Keeper, look func(context.Context, asked) KeeperReport) []KeeperReport {
-	shareholders, strangers := assign(st.Committed, keepers)
+func (s *Seal) inspectKeepers(ctx context.Context, st State, keepers []Keeper, look func(context.Context, shareHolder) KeeperReport) []KeeperReport {
+	shareholders, strangers := matchKeepers(st.Committed, keepers)
 	reports := make([]KeeperReport, len(shareholders))
 	ask := make([]Keeper, len(shareholders))
 	for i, a := range shareholders {
 		ask[i] = a.keeper
 	}
-	s.each(ctx, ask, func(ctx context.Context, i int, _ Keeper) { reports[i] = look(ctx, shareholders[i]) })
+	s.forEachKeeper(ctx, ask, func(ctx context.Context, i int, _ Keeper) { reports[i] = look(ctx, shareholders[i]) })
 	return append(reports, strangers...)
 }

@@ -29,7 +29,7 @@ func (l *unreadable) State(ctx context.Context) (seal.State, error) {
 func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 	t.Parallel()
 	for name, do := range map[string]func(*world, seal.Ledger) error{
-		"rotate": func(w *world, l seal.Ledger) error { return w.first.Rotate(t.Context(), l, seal.Rotatable) },
+		"rotate": func(w *world, l seal.Ledger) error { return w.first.Rotate(t.Context(), l, seal.RotatablePurposes) },
 		"rekey": func(w *world, l seal.Ledger) error {
 			return w.first.Rekey(t.Context(), l, rekeying(1, w.keepers, 3, 2))
 		},
@@ -46,7 +46,7 @@ func TestEachReadOfTheLedgerMayFail(t *testing.T) {
 				if changed != (err == nil) || err != nil && !strings.Contains(err.Error(), errUnreadable.Error()) || w.now().Pending != nil {
 					t.Errorf("%s, read %d, %v: changed %t, %v", name, after, lost, changed, err)
 				}
-				if seal.Rekeyed(w.now(), [16]byte{1}) != (changed && name == "rekey") {
+				if seal.IsRekeyCommitted(w.now(), [16]byte{1}) != (changed && name == "rekey") {
 					t.Errorf("%s, read %d: Rekeyed is wrong", name, after)
 				}
 				w.peer(t) // must succeed
@@ -60,18 +60,18 @@ func TestUnknownOutcomeStaysUnknown(t *testing.T) {
 	t.Parallel()
 	w, lost := newWorld(t, 3, 2), errors.New("the answer was lost")
 	w.afterCommit = func() error { return lost }
-	if err := w.first.Rotate(t.Context(), &unreadable{w.ledger, 1}, seal.Rotatable); !errors.Is(err, lost) || errors.Is(err, errUnreadable) {
+	if err := w.first.Rotate(t.Context(), &unreadable{w.ledger, 1}, seal.RotatablePurposes); !errors.Is(err, lost) || errors.Is(err, errUnreadable) {
 		t.Error(err)
 	}
 }
 
 // A new cluster leaves the Keepers of another one alone, and names them.
-func TestInitialiseWithKeepersOfAnotherCluster(t *testing.T) {
+func TestInitializeWithKeepersOfAnotherCluster(t *testing.T) {
 	t.Parallel()
 	w, l := newWorld(t, 3, 2), newLedger()
 	l.state.Cluster.ID[0]++
 	w.keepers[2].restart()
-	err := seal.New(seal.Config{Logger: quiet}).Initialise(t.Context(), l, seal.Split{Keepers: w.all(), Shares: 3, Threshold: 2})
+	err := seal.New(seal.Config{Logger: quiet}).Initialize(t.Context(), l, seal.SplitOptions{Keepers: w.all(), Shares: 3, Threshold: 2})
 	if err == nil || !strings.Contains(err.Error(), "keeper-1, keeper-2 are foreign") || l.now().Pending != nil || len(w.keepers[2].shares) > 0 {
 		t.Errorf("%v; pending %v", err, l.now().Pending)
 	}
@@ -82,17 +82,17 @@ func TestInitialiseWithKeepersOfAnotherCluster(t *testing.T) {
 // allow that.
 func TestThresholdOfOneNeedsConsent(t *testing.T) {
 	t.Parallel()
-	for n, want := range map[int]error{1: nil, 2: seal.ErrShareSet, 3: seal.ErrShareSet} {
+	for n, want := range map[int]error{1: nil, 2: seal.ErrInvalidShareSet, 3: seal.ErrInvalidShareSet} {
 		s := seal.New(seal.Config{Logger: quiet})
 		defer s.Lock()
-		err := s.Initialise(t.Context(), newLedger(), seal.Split{Keepers: newKeepers(n).all(), Shares: n, Threshold: 1})
+		err := s.Initialize(t.Context(), newLedger(), seal.SplitOptions{Keepers: newKeepers(n).all(), Shares: n, Threshold: 1})
 		if !errors.Is(err, want) {
 			t.Errorf("%d shares: %v", n, err)
 		}
 	}
 }
 
-func TestWhatIsNoRecordHasNoEpoch(t *testing.T) {
+func TestRecordEpochOfInvalidRecordIsNil(t *testing.T) {
 	t.Parallel()
 	for _, b := range [][]byte{nil, {1}, make([]byte, seal.Overhead)} {
 		if epoch := seal.RecordEpoch(b); epoch != nil {
@@ -119,7 +119,7 @@ func TestImpossibleShareSets(t *testing.T) {
 	} {
 		set := sized(seal.MaxShares)
 		change(&set)
-		if err := set.Validate(); errors.Is(err, seal.ErrShareSet) == (name == "") {
+		if err := set.Validate(); errors.Is(err, seal.ErrInvalidShareSet) == (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
@@ -134,16 +134,16 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 	damaged.Keyring = damaged.Keyring[:99]
 	operations := map[string]func(seal.State) error{
 		"Epochs":     func(st seal.State) error { _, err := s.Epochs(st); return err },
-		"Reinstate":  func(st seal.State) error { _, _, err := s.Reinstate(st); return err },
-		"Reinstated": func(st seal.State) error { _, _, err := s.Reinstated(st); return err },
-		"Recovery":   func(st seal.State) error { _, err := s.Recovery(st); return err },
+		"Reinstate":  func(st seal.State) error { _, _, err := s.ReactivateArchivedKeys(st); return err },
+		"Reinstated": func(st seal.State) error { _, _, err := s.WithArchivedKeys(st); return err },
+		"Recovery":   func(st seal.State) error { _, err := s.RecoveryShares(st); return err },
 		"Inspect":    func(st seal.State) error { _, err := s.Inspect(ctx, st, w.all()); return err },
 		"Refill":     func(st seal.State) error { _, err := s.Refill(ctx, st, w.all()); return err },
-		"Add":        func(st seal.State) error { _, err := seal.NewCollector().Add(st, 1, nil); return err },
-		"Rotate":     func(st seal.State) error { return s.Rotate(ctx, &ledger{state: st}, seal.Rotatable) },
-		"Prune":      func(st seal.State) error { _, err := s.Prune(ctx, &ledger{state: st}, time.Time{}); return err },
+		"Add":        func(st seal.State) error { _, err := seal.NewShareCollector().Add(st, 1, nil); return err },
+		"Rotate":     func(st seal.State) error { return s.Rotate(ctx, &ledger{state: st}, seal.RotatablePurposes) },
+		"Prune":      func(st seal.State) error { _, err := s.PruneKeys(ctx, &ledger{state: st}, time.Time{}); return err },
 		"Rekey":      func(st seal.State) error { return s.Rekey(ctx, &ledger{state: st}, rekeying(1, w.keepers, 2, 2)) },
-		"Follow":     s.Follow,
+		"Follow":     s.ReloadKeyring,
 	}
 	const onKeyring = "Reinstate Reinstated Rotate Prune Rekey "
 	for i, c := range []struct {
@@ -151,14 +151,14 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 		want  error
 		names string
 	}{
-		{seal.State{}, seal.ErrNotInitialised, onKeyring},
+		{seal.State{}, seal.ErrNotInitialized, onKeyring},
 		{seal.State{}, nil, "Follow"},
 		{restored, seal.ErrStaleState, onKeyring + "Epochs Recovery Refill"},
 		{restored, nil, "Inspect"},
-		{damaged, seal.ErrKeyring, onKeyring + "Epochs Follow"},
+		{damaged, seal.ErrKeyringDecrypt, onKeyring + "Epochs Follow"},
 		{withSet(w.now(), func(s *seal.ShareSet) { s.ID[0]++ }), seal.ErrStaleState, onKeyring + "Epochs"},
-		{withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRoot, "Recovery Inspect Refill"},
-		{withSet(w.now(), func(s *seal.ShareSet) { s.Threshold = 0 }), seal.ErrShareSet, "Add Rotate Rekey"},
+		{withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[1][0]++ }), seal.ErrRootKeyMismatch, "Recovery Inspect Refill"},
+		{withSet(w.now(), func(s *seal.ShareSet) { s.Threshold = 0 }), seal.ErrInvalidShareSet, "Add Rotate Rekey"},
 	} {
 		for name := range strings.FieldsSeq(c.names) {
 			if err := operations[name](c.st); !errors.Is(err, c.want) || s.Users() != 0 {
@@ -168,12 +168,12 @@ func TestOperationsNameTheFaultOfAState(t *testing.T) {
 	}
 }
 
-func TestNothingBeginsWithoutTheState(t *testing.T) {
+func TestOperationsFailWhenStateIsUnreadable(t *testing.T) {
 	t.Parallel()
 	ctx, s, ks := t.Context(), seal.New(seal.Config{Logger: quiet}), newKeepers(1)
 	errs := map[string]error{}
-	errs["Initialise"] = s.Initialise(ctx, &unreadable{newLedger(), 0}, rekeying(1, ks, 1, 1).Split)
-	_, errs["Cancel"] = seal.Cancel(ctx, &unreadable{newLedger(), 0})
+	errs["Initialise"] = s.Initialize(ctx, &unreadable{newLedger(), 0}, rekeying(1, ks, 1, 1).SplitOptions)
+	_, errs["Cancel"] = seal.CancelPendingShareSet(ctx, &unreadable{newLedger(), 0})
 	_, errs["UnsealCurrent"] = s.UnsealCurrent(ctx, (&unreadable{newLedger(), 0}).State, ks.all())
 	for name, err := range errs {
 		if !errors.Is(err, errUnreadable) {
@@ -181,16 +181,16 @@ func TestNothingBeginsWithoutTheState(t *testing.T) {
 		}
 	}
 	// These two have nothing to do.
-	noError(t, s.Archive(ctx, &unreadable{newLedger(), 0}, seal.Data, nil, 0))
-	noError(t, s.Follow(seal.State{}))
+	noError(t, s.ArchiveKeys(ctx, &unreadable{newLedger(), 0}, seal.PurposeData, nil, 0))
+	noError(t, s.ReloadKeyring(seal.State{}))
 }
 
 func TestFaultsOfKeepersAreGrouped(t *testing.T) {
 	t.Parallel()
-	reports := []seal.KeeperReport{{Name: "a", Health: seal.Good}, {Name: "b", Health: seal.Empty},
-		{Name: "c", Health: seal.Wrong, Detail: "why"}, {Name: "d", Health: seal.Empty}}
+	reports := []seal.KeeperReport{{Name: "a", Health: seal.HealthGood}, {Name: "b", Health: seal.HealthEmpty},
+		{Name: "c", Health: seal.HealthWrongShare, Detail: "why"}, {Name: "d", Health: seal.HealthEmpty}}
 	for i, want := range []string{"no Keeper is at fault", "b is empty", "b is empty; c is wrong: why", "b, d are empty; c is wrong: why"} {
-		if got := seal.Describe(reports[:i+1]); got != want {
+		if got := seal.DescribeFaults(reports[:i+1]); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

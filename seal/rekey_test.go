@@ -11,20 +11,20 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-func rekeying(id byte, ks keepers, n, t int) seal.Rekeying {
-	return seal.Rekeying{ID: [16]byte{id}, Split: seal.Split{Keepers: ks.all(), Shares: n, Threshold: t}}
+func rekeying(id byte, ks keepers, n, t int) seal.RekeyOptions {
+	return seal.RekeyOptions{ID: [16]byte{id}, SplitOptions: seal.SplitOptions{Keepers: ks.all(), Shares: n, Threshold: t}}
 }
 
 // secretOf returns a check that a record still decrypts. The record must decrypt after every rekey.
 func secretOf(t *testing.T, s *seal.Seal) (opens func(*seal.Seal) error) {
 	t.Helper()
 	aad := seal.AAD{Kind: "value", Version: 1}
-	sealed, err := s.Encrypt(seal.Data, aad, []byte("kept"))
+	sealed, err := s.Encrypt(seal.PurposeData, aad, []byte("kept"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return func(s *seal.Seal) error {
-		got, err := s.Decrypt(seal.Data, aad, sealed)
+		got, err := s.Decrypt(seal.PurposeData, aad, sealed)
 		if err == nil && string(got) != "kept" {
 			err = fmt.Errorf("got %q", got)
 		}
@@ -39,7 +39,7 @@ func TestRekey(t *testing.T) {
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	before, other, asleep := w.now(), w.peer(t), w.peer(t)
 	opens := secretOf(t, other)
-	shares, err := w.first.Recovery(before)
+	shares, err := w.first.RecoveryShares(before)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,12 +51,12 @@ func TestRekey(t *testing.T) {
 	if st.Pending != nil || st.Committed.ID == before.Committed.ID || st.Committed.Shares != 4 || st.Committed.Threshold != 3 {
 		t.Fatalf("%+v", st)
 	}
-	if set, ok := w.first.ShareSetInUse(); !ok || set != st.Committed.ID || !w.first.Inherited() {
+	if set, ok := w.first.ShareSetInUse(); !ok || set != st.Committed.ID || !w.first.HasInheritedKeys() {
 		t.Fatal("the process that rekeyed has not the new keys")
 	}
 	// Unsealed peers continue, before and after they have the new root key.
 	for range 2 {
-		if err := other.Follow(st); err != nil {
+		if err := other.ReloadKeyring(st); err != nil {
 			t.Fatal(err)
 		}
 		if err := errors.Join(opens(other), secretOf(t, other)(w.first)); err != nil {
@@ -75,7 +75,7 @@ func TestRekey(t *testing.T) {
 	if reports, err := late.Unseal(ctx, st, w.keepers[:1].all()); err == nil {
 		t.Fatal("unsealed by an old share: ", reports)
 	}
-	collector := seal.NewCollector()
+	collector := seal.NewShareCollector()
 	for _, s := range shares {
 		if _, err := collector.Add(st, s.Index, s.Bytes[:]); !errors.Is(err, seal.ErrWrongShare) {
 			t.Fatalf("old share %d: %v", s.Index, err)
@@ -92,21 +92,21 @@ func TestRekey(t *testing.T) {
 	for _, step := range []struct {
 		purposes  []seal.Purpose
 		inherited bool
-	}{{[]seal.Purpose{seal.Data}, true}, {seal.Rotatable, false}} {
+	}{{[]seal.Purpose{seal.PurposeData}, true}, {seal.RotatablePurposes, false}} {
 		if err := w.first.Rotate(ctx, w.ledger, step.purposes); err != nil {
 			t.Fatal(err)
 		}
 		for _, s := range []*seal.Seal{w.first, other} {
-			if err := s.Follow(w.now()); err != nil || s.Inherited() != step.inherited {
-				t.Fatal(err, s.Inherited())
+			if err := s.ReloadKeyring(w.now()); err != nil || s.HasInheritedKeys() != step.inherited {
+				t.Fatal(err, s.HasInheritedKeys())
 			}
 		}
 	}
 	// A process without the new root key can no longer follow, and returns an error.
-	if err := asleep.Follow(st); err != nil {
+	if err := asleep.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
-	if err := asleep.Follow(w.now()); !errors.Is(err, seal.ErrStaleState) {
+	if err := asleep.ReloadKeyring(w.now()); !errors.Is(err, seal.ErrStaleState) {
 		t.Fatal(err)
 	}
 	if err := opens(other); err != nil {
@@ -115,10 +115,10 @@ func TestRekey(t *testing.T) {
 }
 
 // A cluster that was never rekeyed has no inherited keys.
-func TestNothingInherited(t *testing.T) {
+func TestFullRotationClearsInheritedKeys(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
-	if w.first.Inherited() || w.peer(t).Inherited() || seal.New(seal.Config{Logger: quiet}).Inherited() {
+	if w.first.HasInheritedKeys() || w.peer(t).HasInheritedKeys() || seal.New(seal.Config{Logger: quiet}).HasInheritedKeys() {
 		t.Fatal("inherited")
 	}
 }
@@ -163,7 +163,7 @@ func TestRekeyCrashesAnywhere(t *testing.T) {
 
 			middle := w.now()
 			unseals(t, w, opens)
-			if err := serving.Follow(middle); err != nil || opens(serving) != nil {
+			if err := serving.ReloadKeyring(middle); err != nil || opens(serving) != nil {
 				t.Fatal("who was unsealed does not serve on: ", err)
 			}
 			if _, err := serving.Unseal(t.Context(), middle, w.all()); err != nil {
@@ -209,12 +209,12 @@ func TestRekeyTakesTheNewestKeyring(t *testing.T) {
 	other := w.peer(t)
 	w.beforeBegin = func() error {
 		w.beforeBegin = nil
-		return other.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.Data})
+		return other.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData})
 	}
 	if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); err != nil {
 		t.Fatal(err)
 	}
-	if got := statuses(t, w.first, w.now(), seal.Data); len(got) != 2 {
+	if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 2 {
 		t.Fatal("a rotation was lost: ", got)
 	}
 }
@@ -252,7 +252,7 @@ func TestRekeyRefuses(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	before, opens := w.now(), secretOf(t, w.first)
-	refused := func(name string, want error, s *seal.Seal, r seal.Rekeying) {
+	refused := func(name string, want error, s *seal.Seal, r seal.RekeyOptions) {
 		t.Helper()
 		err := s.Rekey(ctx, w.ledger, r)
 		if now := w.now(); !errors.Is(err, want) || now.Pending != nil || now.Committed.ID != before.Committed.ID || !bytes.Equal(now.Keyring, before.Keyring) {
@@ -265,16 +265,16 @@ func TestRekeyRefuses(t *testing.T) {
 	if _, err := strict.Unseal(ctx, before, w.all()); err != nil {
 		t.Fatal(err)
 	}
-	refused("threshold above n", seal.ErrShareSet, strict, rekeying(1, ks, 3, 4))
-	refused("threshold 0", seal.ErrShareSet, strict, rekeying(1, ks, 3, 0))
-	refused("256 shares", seal.ErrShareSet, strict, rekeying(1, newKeepers(256), 256, 3))
-	refused("too few Keepers", seal.ErrShareSet, strict, rekeying(1, ks[:2], 3, 2))
-	refused("a Keeper twice", seal.ErrShareSet, strict, rekeying(1, keepers{ks[0], ks[1], ks[1]}, 3, 2))
-	refused("threshold 1, unasked", seal.ErrShareSet, strict, rekeying(1, ks, 3, 1))
+	refused("threshold above n", seal.ErrInvalidShareSet, strict, rekeying(1, ks, 3, 4))
+	refused("threshold 0", seal.ErrInvalidShareSet, strict, rekeying(1, ks, 3, 0))
+	refused("256 shares", seal.ErrInvalidShareSet, strict, rekeying(1, newKeepers(256), 256, 3))
+	refused("too few Keepers", seal.ErrInvalidShareSet, strict, rekeying(1, ks[:2], 3, 2))
+	refused("a Keeper twice", seal.ErrInvalidShareSet, strict, rekeying(1, keepers{ks[0], ks[1], ks[1]}, 3, 2))
+	refused("threshold 1, unasked", seal.ErrInvalidShareSet, strict, rekeying(1, ks, 3, 1))
 	refused("sealed", seal.ErrSealed, seal.New(seal.Config{Logger: quiet}), rekeying(1, ks, 3, 2))
 	var placement *seal.PlacementError
 	ks[1].fault(faults{placeErr: errCrash})
-	if err := strict.Rekey(ctx, w.ledger, rekeying(1, ks, 3, 2)); !errors.As(err, &placement) || health(placement.Reports)["keeper-2"] != seal.Unreachable {
+	if err := strict.Rekey(ctx, w.ledger, rekeying(1, ks, 3, 2)); !errors.As(err, &placement) || health(placement.Reports)["keeper-2"] != seal.HealthUnreachable {
 		t.Errorf("a Keeper is down: %v", err)
 	}
 	if w.now().Pending != nil {
@@ -294,19 +294,19 @@ func TestRekeyRefuses(t *testing.T) {
 	}
 	// A rotation or a cancellation comes in between.
 	w.beforeCommit = func() error {
-		if err := strict.Rotate(ctx, w.ledger, seal.Rotatable); !errors.Is(err, seal.ErrPending) {
+		if err := strict.Rotate(ctx, w.ledger, seal.RotatablePurposes); !errors.Is(err, seal.ErrShareSetPending) {
 			t.Errorf("a rotation during a rekey: %v", err)
 		}
-		_, err := seal.Cancel(ctx, w.ledger)
+		_, err := seal.CancelPendingShareSet(ctx, w.ledger)
 		return err
 	}
 	refused("cancelled", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
 	// A rekey that was cancelled before it reads the keyring does not try to commit.
-	w.afterBegin = func() error { _, err := seal.Cancel(ctx, w.ledger); return err }
+	w.afterBegin = func() error { _, err := seal.CancelPendingShareSet(ctx, w.ledger); return err }
 	w.beforeCommit = func() error { t.Error("a cancelled rekey tries to commit"); return nil }
 	refused("cancelled early", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
 	w.afterBegin, w.beforeCommit = nil, nil
-	if set, err := seal.Cancel(ctx, w.ledger); err != nil || set != [16]byte{} {
+	if set, err := seal.CancelPendingShareSet(ctx, w.ledger); err != nil || set != [16]byte{} {
 		t.Errorf("nothing to cancel: %x, %v", set, err)
 	}
 	unseals(t, w, opens)
@@ -320,7 +320,7 @@ func TestRekeyRefuses(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := strict.Rekey(ctx, w.ledger, rekeying(7, ks, 3, 2)); !errors.Is(err, seal.ErrShareSet) {
+	if err := strict.Rekey(ctx, w.ledger, rekeying(7, ks, 3, 2)); !errors.Is(err, seal.ErrInvalidShareSet) {
 		t.Errorf("another rekey under the same id: %v", err)
 	}
 	unseals(t, w, opens)
@@ -334,7 +334,7 @@ func TestAttemptsHaveSetsOfTheirOwn(t *testing.T) {
 	seen := map[[16]byte]bool{}
 	w.beforeCommit = func() error { seen[w.now().Pending.ID] = true; return errCrash }
 	for range 5 {
-		if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); !errors.Is(err, seal.ErrGivenUp) {
+		if err := w.first.Rekey(t.Context(), w.ledger, rekeying(1, w.keepers, 3, 2)); !errors.Is(err, seal.ErrRekeyRolledBack) {
 			t.Fatal(err)
 		}
 	}
@@ -357,7 +357,7 @@ func TestRekeyMovesTheIncarnation(t *testing.T) {
 	if got := w.now().Cluster.Incarnation; got != 7 {
 		t.Fatal(got)
 	}
-	if err := serving.Follow(w.now()); err != nil || opens(serving) != nil {
+	if err := serving.ReloadKeyring(w.now()); err != nil || opens(serving) != nil {
 		t.Fatal(err)
 	}
 	r.ID, r.Incarnation = [16]byte{2}, 3 // from a peer that is behind
@@ -377,8 +377,8 @@ func TestInterruptedAfterTheCommit(t *testing.T) {
 		do   func(context.Context) error
 		want error
 	}{
-		{func(ctx context.Context) error { return s.Initialise(ctx, cancelled{l}, r.Split) }, seal.ErrSealed},
-		{func(ctx context.Context) error { return s.Rekey(ctx, cancelled{l}, r) }, nil},
+		{func(ctx context.Context) error { return s.Initialize(ctx, canceled{l}, r.SplitOptions) }, seal.ErrSealed},
+		{func(ctx context.Context) error { return s.Rekey(ctx, canceled{l}, r) }, nil},
 	} {
 		ctx, cancel := context.WithCancel(t.Context())
 		l.afterCommit = func() error { cancel(); s.Lock(); return nil }
@@ -390,7 +390,7 @@ func TestInterruptedAfterTheCommit(t *testing.T) {
 		noError(t, err)
 	}
 	defer s.Lock()
-	if err := s.Rekey(t.Context(), l, rekeying(1, newKeepers(2)[1:], 1, 1)); !errors.Is(err, seal.ErrShareSet) {
+	if err := s.Rekey(t.Context(), l, rekeying(1, newKeepers(2)[1:], 1, 1)); !errors.Is(err, seal.ErrInvalidShareSet) {
 		t.Error("the same id with another Keeper:", err)
 	}
 }
@@ -405,8 +405,8 @@ func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
 		reads   int
 		want    error
 	}{
-		{nil, 1, seal.ErrGivenUp},
-		{seal.ErrSuperseded, 2, seal.ErrGivenUp},
+		{nil, 1, seal.ErrRekeyRolledBack},
+		{seal.ErrSuperseded, 2, seal.ErrRekeyRolledBack},
 		{seal.ErrSuperseded, 1, errCrash},
 		{errUnreadable, 2, errCrash},
 	} {
@@ -416,7 +416,7 @@ func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
 			t.Errorf("%d: %v, want %v", i, err, c.want)
 		}
 	}
-	if set, err := seal.Cancel(t.Context(), w.ledger); !errors.Is(err, errUnreadable) || set != w.now().Pending.ID {
+	if set, err := seal.CancelPendingShareSet(t.Context(), w.ledger); !errors.Is(err, errUnreadable) || set != w.now().Pending.ID {
 		t.Errorf("cancelled %x, %v", set, err)
 	}
 }

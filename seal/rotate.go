@@ -14,55 +14,55 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/sealpb"
 )
 
-// maxReplicated bounds the size of a keyring in the ledger, to about 15,000 keys.
-const maxReplicated = 1 << 20
+// maxReplicatedKeyringBytes bounds the size of a keyring in the ledger, to about 15,000 keys.
+const maxReplicatedKeyringBytes = 1 << 20
 
-// Rotatable lists the purposes whose keys Rotate replaces. The path and token-mac keys stay for the
+// RotatablePurposes lists the purposes whose keys Rotate replaces. The path and token-mac keys stay for the
 // life of the cluster. A new path key would change every token, and the state machine finds records
 // by token. A new token-mac key would make the retry of a write look like another request, and
 // would invalidate index tokens.
-var Rotatable = []Purpose{Archive, AuditPath, Cipher, Data}
+var RotatablePurposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData}
 
 // Rotate gives each of the purposes a new key, in one entry of the ledger. From then on the new key
 // encrypts, and the previous keys only decrypt. Each process starts to use the new keyring in
-// Follow. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialised, ErrPending, ErrSuperseded
-// (other changes overtook every attempt), ErrStaleState, ErrPurpose, ErrTooLarge. Any other error
+// Follow. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialized, ErrShareSetPending, ErrSuperseded
+// (other changes overtook every attempt), ErrStaleState, ErrNoKeyForPurpose, ErrTooLarge. Any other error
 // leaves the outcome unknown.
 func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) error {
 	for _, p := range purposes {
-		if !slices.Contains(Rotatable, p) {
-			return fmt.Errorf("%w that can be rotated: %q", ErrPurpose, p)
+		if !slices.Contains(RotatablePurposes, p) {
+			return fmt.Errorf("%w that can be rotated: %q", ErrNoKeyForPurpose, p)
 		}
 	}
-	return s.change(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
+	return s.updateKeyring(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		for _, r := range ring.GetRings() {
 			if slices.Contains(purposes, Purpose(r.GetPurpose())) {
 				r.Epochs = slices.Insert(r.Epochs, 0, newEpoch(s.cfg.Now()))
 			}
 		}
-		if !slices.ContainsFunc(Rotatable, func(p Purpose) bool { return !slices.Contains(purposes, p) }) {
+		if !slices.ContainsFunc(RotatablePurposes, func(p Purpose) bool { return !slices.Contains(purposes, p) }) {
 			ring.InheritedFrom = nil // no key in use is from a previous root key any more
 		}
 		return nil
 	})
 }
 
-// Archive moves retired keys of a purpose to the archived part of the keyring. It skips keys that
+// ArchiveKeys moves retired keys of a purpose to the archived part of the keyring. It skips keys that
 // are already archived.
 //
 // The caller has found no record under these keys in a state of the given generation. A restore
-// raises the generation, and may bring such records back. Then Archive fails with ErrSuperseded, and
-// the caller must search again. Further errors: as Rotate, and ErrPurpose for a current or unknown
+// raises the generation, and may bring such records back. Then ArchiveKeys fails with ErrSuperseded, and
+// the caller must search again. Further errors: as Rotate, and ErrNoKeyForPurpose for a current or unknown
 // key.
-func (s *Seal) Archive(ctx context.Context, ledger Ledger, p Purpose, ids [][]byte, generation uint64) error {
+func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p Purpose, ids [][]byte, generation uint64) error {
 	if len(ids) == 0 {
 		return nil
 	}
-	return s.change(ctx, ledger, func(st State, ring *sealpb.Keyring) error {
+	return s.updateKeyring(ctx, ledger, func(st State, ring *sealpb.Keyring) error {
 		if st.Generation != generation {
 			return ErrSuperseded
 		}
-		live, archived := ringOf(&ring.Rings, p), ringOf(&ring.Archived, p)
+		live, archived := ringForPurpose(&ring.Rings, p), ringForPurpose(&ring.Archived, p)
 		for _, id := range ids {
 			is := func(e *sealpb.Epoch) bool { return bytes.Equal(e.GetId(), id) }
 			at := slices.IndexFunc(live.Epochs, is)
@@ -72,7 +72,7 @@ func (s *Seal) Archive(ctx context.Context, ledger Ledger, p Purpose, ids [][]by
 				archived.Epochs = append(archived.Epochs, live.Epochs[at])
 				live.Epochs = slices.Delete(live.Epochs, at, at+1)
 			case !slices.ContainsFunc(archived.Epochs, is):
-				return fmt.Errorf("%w: %x is no retired %s key", ErrPurpose, id, p)
+				return fmt.Errorf("%w: %x is no retired %s key", ErrNoKeyForPurpose, id, p)
 			}
 		}
 		slices.SortStableFunc(archived.Epochs, func(a, b *sealpb.Epoch) int { return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano) })
@@ -80,14 +80,14 @@ func (s *Seal) Archive(ctx context.Context, ledger Ledger, p Purpose, ids [][]by
 	})
 }
 
-// errNothing stops a change of the keyring that would change nothing.
-var errNothing = errors.New("seal: there is nothing to change")
+// errNoChange stops a change of the keyring that would change nothing.
+var errNoChange = errors.New("seal: there is nothing to change")
 
-// Prune permanently deletes the archived keys that were archived before a given time, and returns
+// PruneKeys permanently deletes the archived keys that were archived before a given time, and returns
 // their number. Data under them can never be decrypted again. So the caller must know that no
 // archive, disk or backup from before that time will be needed. Errors: as Rotate.
-func (s *Seal) Prune(ctx context.Context, ledger Ledger, before time.Time) (pruned int, err error) {
-	err = s.change(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
+func (s *Seal) PruneKeys(ctx context.Context, ledger Ledger, before time.Time) (pruned int, err error) {
+	err = s.updateKeyring(ctx, ledger, func(_ State, ring *sealpb.Keyring) error {
 		pruned = 0
 		var kept []*sealpb.Ring
 		for _, r := range ring.GetArchived() {
@@ -104,19 +104,19 @@ func (s *Seal) Prune(ctx context.Context, ledger Ledger, before time.Time) (prun
 			}
 		}
 		if pruned == 0 {
-			return errNothing
+			return errNoChange
 		}
 		ring.Archived = kept
 		return nil
 	})
-	if errors.Is(err, errNothing) {
+	if errors.Is(err, errNoChange) {
 		return 0, nil
 	}
 	return pruned, err
 }
 
-// ringOf returns the ring of a purpose. It adds an empty one if there is none.
-func ringOf(rings *[]*sealpb.Ring, p Purpose) *sealpb.Ring {
+// ringForPurpose returns the ring of a purpose. It adds an empty one if there is none.
+func ringForPurpose(rings *[]*sealpb.Ring, p Purpose) *sealpb.Ring {
 	for _, r := range *rings {
 		if Purpose(r.GetPurpose()) == p {
 			return r
@@ -127,36 +127,36 @@ func ringOf(rings *[]*sealpb.Ring, p Purpose) *sealpb.Ring {
 	return r
 }
 
-// changeAttempts bounds the attempts to change the keyring.
-const changeAttempts = 8
+// maxKeyringUpdateAttempts bounds the attempts to change the keyring.
+const maxKeyringUpdateAttempts = 8
 
-// errOvertaken means that the ledger refused a keyring, because the state has changed since it was
+// errConcurrentUpdate means that the ledger refused a keyring, because the state has changed since it was
 // read.
-var errOvertaken = errors.New("seal: the state changed during a change of the keyring")
+var errConcurrentUpdate = errors.New("seal: the state changed during a change of the keyring")
 
-// change edits the keyring and replaces the one in the ledger. If another change comes first, it
+// updateKeyring edits the keyring and replaces the one in the ledger. If another change comes first, it
 // edits that change's keyring. The leader changes the keyring by itself at any time, so even a
 // single operator can be overtaken.
-func (s *Seal) change(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
-	for range changeAttempts {
-		if err := s.changeOnce(ctx, ledger, edit); !errors.Is(err, errOvertaken) {
+func (s *Seal) updateKeyring(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
+	for range maxKeyringUpdateAttempts {
+		if err := s.updateKeyringOnce(ctx, ledger, edit); !errors.Is(err, errConcurrentUpdate) {
 			return err
 		}
 	}
 	return ErrSuperseded
 }
 
-// changeOnce makes one attempt, from the current state.
-func (s *Seal) changeOnce(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
+// updateKeyringOnce makes one attempt, from the current state.
+func (s *Seal) updateKeyringOnce(ctx context.Context, ledger Ledger, edit func(State, *sealpb.Keyring) error) error {
 	st, err := ledger.State(ctx)
 	if err != nil {
 		return fmt.Errorf("seal: reading the state before a change of the keyring: %w", err)
 	}
-	if err := unsealable(st); err != nil {
+	if err := checkUnsealable(st); err != nil {
 		return err
 	}
 	if st.Pending != nil {
-		return ErrPending
+		return ErrShareSetPending
 	}
 	k, err := s.acquire()
 	if err != nil {
@@ -178,7 +178,7 @@ func (s *Seal) changeOnce(ctx context.Context, ledger Ledger, edit func(State, *
 	if err != nil {
 		return err
 	}
-	if len(sealed) > maxReplicated {
+	if len(sealed) > maxReplicatedKeyringBytes {
 		return fmt.Errorf("%w: the keyring holds too many keys", ErrTooLarge)
 	}
 	// If the new keyring did not open, its entry in the log could not be undone.
@@ -198,14 +198,14 @@ func (s *Seal) changeOnce(ctx context.Context, ledger Ledger, edit func(State, *
 	switch {
 	case readErr == nil && bytes.Equal(now.Keyring, sealed):
 		return nil
-	case errors.Is(err, ErrSuperseded), errors.Is(err, ErrPending), errors.Is(err, ErrOperatorSealed):
-		return errOvertaken // the next attempt finds a seal or a pending set that is still there
+	case errors.Is(err, ErrSuperseded), errors.Is(err, ErrShareSetPending), errors.Is(err, ErrOperatorSealed):
+		return errConcurrentUpdate // the next attempt finds a seal or a pending set that is still there
 	}
 	return fmt.Errorf("seal: replacing the keyring: %w", err) // readErr says nothing about the outcome
 }
 
 // Epochs lists the keys of the state's keyring by purpose: newest first, archived ones last.
-// Errors: ErrSealed, ErrStaleState, ErrKeyring.
+// Errors: ErrSealed, ErrStaleState, ErrKeyringDecrypt.
 func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
 	k, err := s.acquire()
 	if err != nil {
@@ -223,17 +223,17 @@ func (s *Seal) Epochs(st State) ([]EpochInfo, error) {
 	var list []EpochInfo
 	add := func(r *sealpb.Ring, status EpochStatus) {
 		for i, e := range r.GetEpochs() {
-			if i == 1 && status == Current {
-				status = Retired
+			if i == 1 && status == EpochCurrent {
+				status = EpochRetired
 			}
 			list = append(list, EpochInfo{Purpose(r.GetPurpose()), slices.Clone(e.GetId()), time.Unix(0, e.GetCreatedUnixNano()).UTC(), status})
 		}
 	}
 	for _, r := range ring.GetRings() {
-		add(r, Current)
+		add(r, EpochCurrent)
 		for _, a := range ring.GetArchived() {
 			if a.GetPurpose() == r.GetPurpose() {
-				add(a, Archived)
+				add(a, EpochArchived)
 			}
 		}
 	}

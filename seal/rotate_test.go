@@ -42,27 +42,27 @@ func TestRotateAndArchive(t *testing.T) {
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	other := w.peer(t)
 	aad := seal.AAD{Kind: "value", Version: 1}
-	old, err := w.first.Encrypt(seal.Data, aad, []byte("x"))
+	old, err := w.first.Encrypt(seal.PurposeData, aad, []byte("x"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	token, _, _ := w.first.Token("k", "n")
 	hashed, _ := other.HashPath("n")
-	if err := w.first.Rotate(ctx, w.ledger, seal.Rotatable); err != nil {
+	if err := w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes); err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range []*seal.Seal{w.first, other} {
-		if err := s.Follow(w.now()); err != nil {
+		if err := s.ReloadKeyring(w.now()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	fresh, err := other.Encrypt(seal.Data, aad, []byte("y"))
+	fresh, err := other.Encrypt(seal.PurposeData, aad, []byte("y"))
 	if err != nil || bytes.Equal(seal.RecordEpoch(fresh), seal.RecordEpoch(old)) {
 		t.Fatal("the new key is not used: ", err)
 	}
 	for _, s := range []*seal.Seal{w.first, other, w.peer(t)} {
 		for _, record := range [][]byte{old, fresh} {
-			if _, err := s.Decrypt(seal.Data, aad, record); err != nil {
+			if _, err := s.Decrypt(seal.PurposeData, aad, record); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -73,44 +73,44 @@ func TestRotateAndArchive(t *testing.T) {
 	if again, err := other.HashPath("n"); err != nil || again == hashed {
 		t.Fatal("the hash of a name is still that of the previous key: ", err)
 	}
-	retired, err := w.first.RetiredEpochs(seal.Data)
+	retired, err := w.first.RetiredEpochs(seal.PurposeData)
 	if err != nil || len(retired) != 1 || !bytes.Equal(retired[0], seal.RecordEpoch(old)) {
 		t.Fatal(retired, err)
 	}
 
-	if err := w.first.Archive(ctx, w.ledger, seal.Data, [][]byte{seal.RecordEpoch(fresh)}, w.now().Generation); !errors.Is(err, seal.ErrPurpose) {
+	if err := w.first.ArchiveKeys(ctx, w.ledger, seal.PurposeData, [][]byte{seal.RecordEpoch(fresh)}, w.now().Generation); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Fatal("the current key can be archived: ", err)
 	}
 	for range 2 { // the second call finds nothing to do
-		if err := w.first.Archive(ctx, w.ledger, seal.Data, retired, w.now().Generation); err != nil {
+		if err := w.first.ArchiveKeys(ctx, w.ledger, seal.PurposeData, retired, w.now().Generation); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := other.Follow(w.now()); err != nil {
+	if err := other.ReloadKeyring(w.now()); err != nil {
 		t.Fatal(err)
 	}
-	if got := statuses(t, other, w.now(), seal.Data); len(got) != 2 || got[0] != seal.Current || got[1] != seal.Archived {
+	if got := statuses(t, other, w.now(), seal.PurposeData); len(got) != 2 || got[0] != seal.EpochCurrent || got[1] != seal.EpochArchived {
 		t.Fatal(got)
 	}
-	if got := statuses(t, other, w.now(), seal.Cipher); len(got) != 2 || got[1] != seal.Retired {
+	if got := statuses(t, other, w.now(), seal.PurposeCipher); len(got) != 2 || got[1] != seal.EpochRetired {
 		t.Fatal(got)
 	}
-	if left, _ := other.RetiredEpochs(seal.Data); len(left) != 0 {
+	if left, _ := other.RetiredEpochs(seal.PurposeData); len(left) != 0 {
 		t.Fatal(left)
 	}
 	// A process that had the record before still decrypts it. A process that starts now does not.
-	if _, err := other.Decrypt(seal.Data, aad, old); err != nil {
+	if _, err := other.Decrypt(seal.PurposeData, aad, old); err != nil {
 		t.Fatal(err)
 	}
 	late := w.peer(t)
-	if _, err := late.Decrypt(seal.Data, aad, old); !errors.Is(err, seal.ErrOpen) {
+	if _, err := late.Decrypt(seal.PurposeData, aad, old); !errors.Is(err, seal.ErrDecrypt) {
 		t.Fatal("an archived key is live: ", err)
 	}
-	if _, err := late.Decrypt(seal.Data, aad, fresh); err != nil {
+	if _, err := late.Decrypt(seal.PurposeData, aad, fresh); err != nil {
 		t.Fatal(err)
 	}
 	other.Lock()
-	if _, err := other.Decrypt(seal.Data, aad, old); !errors.Is(err, seal.ErrSealed) {
+	if _, err := other.Decrypt(seal.PurposeData, aad, old); !errors.Is(err, seal.ErrSealed) {
 		t.Fatal(err)
 	}
 }
@@ -125,25 +125,25 @@ func TestRotateRefuses(t *testing.T) {
 			t.Fatalf("%v, want %v", err, want)
 		}
 	}
-	refused(seal.ErrPurpose, w.first, seal.Data, seal.Path)
-	refused(seal.ErrPurpose, w.first, seal.TokenMAC)
-	refused(seal.ErrPurpose, w.first, "nonsense")
-	refused(seal.ErrSealed, seal.New(seal.Config{Logger: quiet}), seal.Data)
+	refused(seal.ErrNoKeyForPurpose, w.first, seal.PurposeData, seal.PurposePath)
+	refused(seal.ErrNoKeyForPurpose, w.first, seal.PurposeTokenMAC)
+	refused(seal.ErrNoKeyForPurpose, w.first, "nonsense")
+	refused(seal.ErrSealed, seal.New(seal.Config{Logger: quiet}), seal.PurposeData)
 	w.state.Sealed = true
-	refused(seal.ErrOperatorSealed, w.first, seal.Data)
+	refused(seal.ErrOperatorSealed, w.first, seal.PurposeData)
 	w.state.Sealed = false
 	pending := *before.Committed
 	pending.ID[0]++
 	w.state.Pending = &pending
-	refused(seal.ErrPending, w.first, seal.Data)
+	refused(seal.ErrShareSetPending, w.first, seal.PurposeData)
 	w.state.Pending = nil
 	w.beforeCommit = func() error { return seal.ErrSuperseded } // overtakes every attempt
-	refused(seal.ErrSuperseded, w.first, seal.Data)
+	refused(seal.ErrSuperseded, w.first, seal.PurposeData)
 	w.beforeCommit = func() error {
 		w.state.Sealed, w.state.Generation = true, w.state.Generation+1
 		return nil
 	}
-	refused(seal.ErrOperatorSealed, w.first, seal.Data)
+	refused(seal.ErrOperatorSealed, w.first, seal.PurposeData)
 	if !bytes.Equal(w.now().Keyring, before.Keyring) {
 		t.Fatal("a refused rotation changed the keyring")
 	}
@@ -159,15 +159,15 @@ func (w *world) overtake(other func() error) {
 
 // When one change of the keyring overtakes another, both take effect. Only the archiving of keys
 // must give way to a restore.
-func TestOvertakenChanges(t *testing.T) {
+func TestConcurrentKeyringUpdatesAreRetried(t *testing.T) {
 	t.Parallel()
-	rotation := func(w *world) error { return w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.Data}) }
+	rotation := func(w *world) error { return w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}) }
 	archiving := func(w *world) error {
-		retired, err := w.first.RetiredEpochs(seal.Data)
-		return errors.Join(err, w.first.Archive(t.Context(), w.ledger, seal.Data, retired, w.now().Generation))
+		retired, err := w.first.RetiredEpochs(seal.PurposeData)
+		return errors.Join(err, w.first.ArchiveKeys(t.Context(), w.ledger, seal.PurposeData, retired, w.now().Generation))
 	}
 	restore := func(w *world) error { w.state.Generation++; return nil }
-	const current, retired, archived = seal.Current, seal.Retired, seal.Archived
+	const current, retired, archived = seal.EpochCurrent, seal.EpochRetired, seal.EpochArchived
 	for name, c := range map[string]struct {
 		slow, fast func(*world) error
 		err        error
@@ -185,7 +185,7 @@ func TestOvertakenChanges(t *testing.T) {
 		}
 		w.overtake(func() error { return c.fast(w) })
 		err := c.slow(w)
-		if got := statuses(t, w.first, w.now(), seal.Data); !errors.Is(err, c.err) || !slices.Equal(got, c.want) {
+		if got := statuses(t, w.first, w.now(), seal.PurposeData); !errors.Is(err, c.err) || !slices.Equal(got, c.want) {
 			t.Errorf("%s: %v, %v; want %v, %v", name, got, err, c.want, c.err)
 		}
 	}
@@ -196,17 +196,17 @@ func TestRotateFailedButPersisted(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	w.afterCommit = func() error { return errors.New("the answer was lost") }
-	if err := w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.Data}); err != nil {
+	if err := w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}); err != nil {
 		t.Fatal(err)
 	}
-	if got := statuses(t, w.first, w.now(), seal.Data); len(got) != 2 {
+	if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 2 {
 		t.Fatal(got)
 	}
 	w.beforeCommit = func() error { return errors.New("no leader") }
-	if err := w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.Data}); err == nil {
+	if err := w.first.Rotate(t.Context(), w.ledger, []seal.Purpose{seal.PurposeData}); err == nil {
 		t.Fatal("made, as it seems")
 	}
-	if got := statuses(t, w.first, w.now(), seal.Data); len(got) != 2 {
+	if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 2 {
 		t.Fatal(got)
 	}
 }
@@ -218,26 +218,26 @@ func TestFollowOfAnotherShareSet(t *testing.T) {
 	w := newWorld(t, 3, 2)
 	st := w.now()
 	st.Generation += 2 // a snapshot hid a seal and its end
-	if err := w.first.Follow(st); err != nil {
+	if err := w.first.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
 	set := *st.Committed
 	set.ID[0]++
 	st.Committed, st.Keyring = &set, []byte("under a root key that is not here")
-	if err := w.first.Follow(st); err != nil {
+	if err := w.first.ReloadKeyring(st); err != nil {
 		t.Fatal(err)
 	}
 	restored := st
 	restored.Generation++
-	if err := w.first.Follow(restored); !errors.Is(err, seal.ErrStaleState) {
+	if err := w.first.ReloadKeyring(restored); !errors.Is(err, seal.ErrStaleState) {
 		t.Fatal("after a restore:", err)
 	}
-	st.Epochs = append([]seal.Epoch{{Purpose: seal.Data, ID: []byte("new one!")}}, st.Epochs...)
-	if err := w.first.Follow(st); !errors.Is(err, seal.ErrStaleState) {
+	st.Epochs = append([]seal.Epoch{{Purpose: seal.PurposeData, ID: []byte("new one!")}}, st.Epochs...)
+	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleState) {
 		t.Fatal(err)
 	}
 	st.Epochs = nil // says nothing about the keys
-	if err := w.first.Follow(st); !errors.Is(err, seal.ErrStaleState) {
+	if err := w.first.ReloadKeyring(st); !errors.Is(err, seal.ErrStaleState) {
 		t.Fatal(err)
 	}
 }
@@ -246,7 +246,7 @@ func TestFollowOfAnotherShareSet(t *testing.T) {
 func TestPrune(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
-	if n, err := w.first.Prune(ctx, w.ledger, time.Now().Add(time.Hour)); n != 0 || err != nil {
+	if n, err := w.first.PruneKeys(ctx, w.ledger, time.Now().Add(time.Hour)); n != 0 || err != nil {
 		t.Fatal("with nothing archived:", n, err)
 	}
 	var between time.Time
@@ -255,32 +255,32 @@ func TestPrune(t *testing.T) {
 			between = time.Now()
 		}
 		w.retire(t)
-		if err := w.first.Follow(w.now()); err != nil {
+		if err := w.first.ReloadKeyring(w.now()); err != nil {
 			t.Fatal(err)
 		}
 	}
 	want := func(n int) {
 		t.Helper()
-		if got := statuses(t, w.first, w.now(), seal.Data); len(got) != 1+n {
+		if got := statuses(t, w.first, w.now(), seal.PurposeData); len(got) != 1+n {
 			t.Fatalf("%v, want %d archived", got, n)
 		}
-		if got := statuses(t, w.first, w.now(), seal.Cipher); len(got) != 3 || got[2] != seal.Retired {
+		if got := statuses(t, w.first, w.now(), seal.PurposeCipher); len(got) != 3 || got[2] != seal.EpochRetired {
 			t.Fatal("retired keys are gone:", got)
 		}
 	}
 	want(2)
 	before := w.now().Keyring
 	for _, year := range []int{1, 1026, 1600, 1970} { // Unix nanoseconds begin in 1678
-		n, err := w.first.Prune(ctx, w.ledger, time.Date(year, 1, 31, 0, 0, 0, 0, time.UTC))
+		n, err := w.first.PruneKeys(ctx, w.ledger, time.Date(year, 1, 31, 0, 0, 0, 0, time.UTC))
 		if n != 0 || err != nil || !bytes.Equal(w.now().Keyring, before) {
 			t.Fatalf("before the year %d: %d, %v", year, n, err)
 		}
 	}
-	if n, err := w.first.Prune(ctx, w.ledger, between); n != 1 || err != nil {
+	if n, err := w.first.PruneKeys(ctx, w.ledger, between); n != 1 || err != nil {
 		t.Fatal(n, err)
 	}
 	want(1)
-	if n, err := w.first.Prune(ctx, w.ledger, time.Now().Add(time.Hour)); n != 1 || err != nil {
+	if n, err := w.first.PruneKeys(ctx, w.ledger, time.Now().Add(time.Hour)); n != 1 || err != nil {
 		t.Fatal(n, err)
 	}
 	want(0)
@@ -290,7 +290,7 @@ func TestPrune(t *testing.T) {
 // Keys keep their order, in whatever order they are archived.
 func TestKeysAreListedNewestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const p = seal.AuditPath
+		const p = seal.PurposeAuditPath
 		ctx, w := t.Context(), newWorld(t, 1, 1)
 		var ids [][]byte
 		var hashes []string
@@ -317,15 +317,15 @@ func TestKeysAreListedNewestFirst(t *testing.T) {
 				t.Errorf("%v, %v; want %v", got, err, want)
 			}
 		}
-		noError(t, w.first.Archive(ctx, w.ledger, p, [][]byte{ids[3], ids[1]}, 0))
+		noError(t, w.first.ArchiveKeys(ctx, w.ledger, p, [][]byte{ids[3], ids[1]}, 0))
 		st := w.now()
 		listed(st, ids[0], ids[2], ids[4], ids[1], ids[3])
 		var err error
-		st.Keyring, _, err = w.first.Reinstate(st)
+		st.Keyring, _, err = w.first.ReactivateArchivedKeys(st)
 		noError(t, err)
 		listed(st, ids...)
 		for after, want := range []int{0, 2} {
-			if n, err := w.first.Prune(ctx, w.ledger, time.Now().Add(time.Duration(after))); n != want || err != nil {
+			if n, err := w.first.PruneKeys(ctx, w.ledger, time.Now().Add(time.Duration(after))); n != want || err != nil {
 				t.Errorf("%d ns after archiving: %d pruned, %v", after, n, err)
 			}
 		}

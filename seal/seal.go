@@ -54,13 +54,13 @@ type Config struct {
 	// Now gives the times at which keys are created and archived. Nil means time.Now.
 	Now func() time.Time
 
-	encryptCap uint64        // encryptions per process id; 0 means maxEncryptions
-	linger     time.Duration // time for which previous keys stay in memory; 0 means lingering
+	maxEncryptions  uint64        // encryptions per process id; 0 means maxEncryptions
+	previousKeysTTL time.Duration // time for which previous keys stay in memory; 0 means lingering
 }
 
-// lingering is the time for which the previous keys stay in memory after a change of the keyring.
+// defaultPreviousKeysTTL is the time for which the previous keys stay in memory after a change of the keyring.
 // It is longer than any operation that may still have a record under them.
-const lingering = time.Minute
+const defaultPreviousKeysTTL = time.Minute
 
 // Seal holds the keys of one process. All methods are safe for concurrent use.
 type Seal struct {
@@ -69,12 +69,12 @@ type Seal struct {
 
 	// keys is nil while sealed. Operations load it without a lock, and hold a reference while they
 	// use it.
-	keys atomic.Pointer[keys]
+	keys atomic.Pointer[keySet]
 
-	mu    sync.Mutex         // orders Lock against the installation of new keys
-	locks uint64             // counts calls of Lock; guarded by mu
-	lent  map[*Seal]struct{} // seals made by Reinstated and not locked yet; guarded by mu
-	from  *Seal              // the Seal whose Reinstated made this one; nil for most
+	mu        sync.Mutex         // orders Lock against the installation of new keys
+	lockCount uint64             // counts calls of Lock; guarded by mu
+	children  map[*Seal]struct{} // seals made by WithArchivedKeys and not locked yet; guarded by mu
+	parent    *Seal              // the Seal whose WithArchivedKeys made this one; nil for most
 }
 
 // New returns a sealed Seal. It logs a warning if the system does not let this process lock memory.
@@ -88,43 +88,43 @@ func New(cfg Config) *Seal {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if cfg.encryptCap == 0 {
-		cfg.encryptCap = maxEncryptions
+	if cfg.maxEncryptions == 0 {
+		cfg.maxEncryptions = maxEncryptions
 	}
-	if cfg.linger == 0 {
-		cfg.linger = lingering
+	if cfg.previousKeysTTL == 0 {
+		cfg.previousKeysTTL = defaultPreviousKeysTTL
 	}
 	locked.New(1).Destroy() // reports a refusal now, not with the first key
-	if _, err := locked.Degraded(); err != nil {
+	if _, err := locked.FirstFailure(); err != nil {
 		cfg.Logger.Warn("the system refuses to lock memory: keys could reach swap; raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off", "error", err)
 	}
 	return &Seal{cfg: cfg, log: cfg.Logger}
 }
 
-// MemoryFault returns the first refusal of the system to lock key bytes in memory, and its time.
+// MemoryLockError returns the first refusal of the system to lock key bytes in memory, and its time.
 // After a refusal, keys could reach swap. err is nil if there was none.
-func MemoryFault() (since time.Time, err error) { return locked.Degraded() }
+func MemoryLockError() (since time.Time, err error) { return locked.FirstFailure() }
 
-// Sealed reports whether this process has no keys.
-func (s *Seal) Sealed() bool { return s.keys.Load() == nil }
+// IsSealed reports whether this process has no keys.
+func (s *Seal) IsSealed() bool { return s.keys.Load() == nil }
 
 // Lock drops all keys. It does not wait: operations in flight end with the keys that they began
 // with. Later operations, and an unsealing in flight, fail with ErrSealed. Lock also locks every
-// Seal that Reinstated made from this one. It is idempotent.
+// Seal that WithArchivedKeys made from this one. It is idempotent.
 func (s *Seal) Lock() {
 	s.mu.Lock()
-	s.locks++
+	s.lockCount++
 	k := s.keys.Swap(nil)
-	lent := s.lent
-	s.lent = nil
+	lent := s.children
+	s.children = nil
 	s.mu.Unlock()
 	for l := range lent {
 		l.Lock()
 	}
-	if s.from != nil {
-		s.from.mu.Lock()
-		delete(s.from.lent, s)
-		s.from.mu.Unlock()
+	if s.parent != nil {
+		s.parent.mu.Lock()
+		delete(s.parent.children, s)
+		s.parent.mu.Unlock()
 	}
 	if k != nil {
 		k.release()
@@ -132,26 +132,26 @@ func (s *Seal) Lock() {
 	}
 }
 
-// ticket returns the number of calls of Lock. An unsealing takes it at its start and passes it to
+// lockGeneration returns the number of calls of Lock. An unsealing takes it at its start and passes it to
 // install.
-func (s *Seal) ticket() uint64 {
+func (s *Seal) lockGeneration() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.locks
+	return s.lockCount
 }
 
 // install makes k the keys in use, unless Lock was called since the ticket was taken. It takes over
 // k in either case. The previous keys stay in memory for a while.
-func (s *Seal) install(k *keys, ticket uint64) error {
-	return s.installIf(k, ticket, func(*keys) bool { return true })
+func (s *Seal) install(k *keySet, ticket uint64) error {
+	return s.installIf(k, ticket, func(*keySet) bool { return true })
 }
 
 // installIf is install, but returns ErrStaleState if keys are in use that k may not replace.
-func (s *Seal) installIf(k *keys, ticket uint64, mayReplace func(inUse *keys) bool) error {
+func (s *Seal) installIf(k *keySet, ticket uint64, mayReplace func(inUse *keySet) bool) error {
 	s.mu.Lock()
 	old := s.keys.Load()
 	var err error
-	if s.locks != ticket {
+	if s.lockCount != ticket {
 		err = ErrSealed
 	} else if old != nil && !mayReplace(old) {
 		err = ErrStaleState
@@ -161,17 +161,17 @@ func (s *Seal) installIf(k *keys, ticket uint64, mayReplace func(inUse *keys) bo
 		k.release()
 		return err
 	}
-	k.prior.Store(old)
+	k.previous.Store(old)
 	s.keys.Store(k)
 	s.mu.Unlock()
 	if old != nil {
-		time.AfterFunc(s.cfg.linger, k.forget)
+		time.AfterFunc(s.cfg.previousKeysTTL, k.releasePrevious)
 	}
 	return nil
 }
 
 // acquire returns the keys in use, with a reference that the caller releases.
-func (s *Seal) acquire() (*keys, error) {
+func (s *Seal) acquire() (*keySet, error) {
 	for {
 		k := s.keys.Load()
 		if k == nil {

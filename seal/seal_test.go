@@ -20,22 +20,22 @@ import (
 
 var aSecret = seal.AAD{Kind: "secret", Token: []byte("token"), Version: 7}
 
-func TestInitialiseThenUnsealElsewhere(t *testing.T) {
+func TestInitializeThenUnsealElsewhere(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 5, 3)
-	sealed, err := w.first.Encrypt(seal.Data, aSecret, []byte("hello"))
+	sealed, err := w.first.Encrypt(seal.PurposeData, aSecret, []byte("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	other := seal.New(seal.Config{Logger: quiet})
-	if !other.Sealed() {
+	if !other.IsSealed() {
 		t.Fatal("a new process is unsealed")
 	}
 	reports, err := other.Unseal(t.Context(), w.now(), w.all())
 	if err != nil {
 		t.Fatal(err, reports)
 	}
-	if got, err := other.Decrypt(seal.Data, aSecret, sealed); err != nil || string(got) != "hello" {
+	if got, err := other.Decrypt(seal.PurposeData, aSecret, sealed); err != nil || string(got) != "hello" {
 		t.Fatalf("%q, %v", got, err)
 	}
 	one, id1, err1 := w.first.Token("secret", "a/b")
@@ -48,7 +48,7 @@ func TestInitialiseThenUnsealElsewhere(t *testing.T) {
 			t.Errorf("%s was not told to settle", k.name)
 		}
 	}
-	if err := w.first.Initialise(t.Context(), w.ledger, seal.Split{Keepers: w.all(), Shares: 5, Threshold: 3}); !errors.Is(err, seal.ErrAlreadyInitialised) {
+	if err := w.first.Initialize(t.Context(), w.ledger, seal.SplitOptions{Keepers: w.all(), Shares: 5, Threshold: 3}); !errors.Is(err, seal.ErrAlreadyInitialized) {
 		t.Fatalf("again: %v", err)
 	}
 }
@@ -57,36 +57,36 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	s := w.first
-	sealed, _ := s.Encrypt(seal.Data, aSecret, []byte("x"))
-	nonce, wire, _ := s.EncryptWire([]byte("x"))
+	sealed, _ := s.Encrypt(seal.PurposeData, aSecret, []byte("x"))
+	nonce, wire, _ := s.EncryptDetached([]byte("x"))
 	st := w.now()
 	s.Lock()
 	s.Lock()
-	_, e1 := s.Encrypt(seal.Data, aSecret, nil)
-	_, e2 := s.Decrypt(seal.Data, aSecret, sealed)
+	_, e1 := s.Encrypt(seal.PurposeData, aSecret, nil)
+	_, e2 := s.Decrypt(seal.PurposeData, aSecret, sealed)
 	_, _, e3 := s.Token("secret", "x")
-	_, e4 := s.Epoch(seal.Data)
+	_, e4 := s.Epoch(seal.PurposeData)
 	_, e5 := s.HashPath("x")
 	_, e6 := s.Fingerprint([]byte("x"))
-	_, _, e7 := s.EncryptWire(nil)
-	_, e8 := s.DecryptWire(nonce[:], wire)
-	_, e9 := s.Recovery(st)
+	_, _, e7 := s.EncryptDetached(nil)
+	_, e8 := s.DecryptDetached(nonce[:], wire)
+	_, e9 := s.RecoveryShares(st)
 	_, e10 := s.Refill(t.Context(), st, w.all())
-	_, e11 := s.DecryptWire(nil, nil)
-	_, e12 := s.RetiredEpochs(seal.Data)
+	_, e11 := s.DecryptDetached(nil, nil)
+	_, e12 := s.RetiredEpochs(seal.PurposeData)
 	_, e13 := s.Epochs(st)
 	_, e14 := s.HashPaths("x")
 	_, e15 := s.ArchiveTag("x")
 	_, e16 := s.IsArchiveTag("x", nil)
 	_, e17 := s.EncryptStream(io.Discard)
-	_, _, e18 := s.Reinstated(st)
-	e19 := s.Rotate(t.Context(), w.ledger, seal.Rotatable)
+	_, _, e18 := s.WithArchivedKeys(st)
+	e19 := s.Rotate(t.Context(), w.ledger, seal.RotatablePurposes)
 	for i, err := range []error{e1, e2, e3, e4, e5, e6, e7, e8, e9, e10, e11, e12, e13, e14, e15, e16, e17, e18, e19} {
 		if !errors.Is(err, seal.ErrSealed) {
 			t.Errorf("operation %d: %v", i+1, err)
 		}
 	}
-	if !s.Sealed() {
+	if !s.IsSealed() {
 		t.Error("not sealed")
 	}
 	if _, err := s.Inspect(t.Context(), st, w.all()); err != nil {
@@ -95,12 +95,12 @@ func TestLockedProcessDoesNothing(t *testing.T) {
 	if _, err := s.Unseal(t.Context(), st, w.all()); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := s.Decrypt(seal.Data, aSecret, sealed); err != nil || string(got) != "x" {
+	if got, err := s.Decrypt(seal.PurposeData, aSecret, sealed); err != nil || string(got) != "x" {
 		t.Fatalf("%q, %v", got, err)
 	}
 }
 
-func TestRecordsOpenOnlyInTheirPlace(t *testing.T) {
+func TestRecordsDecryptOnlyWithTheirAAD(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
 	foreign := newWorld(t, 1, 1)
@@ -111,47 +111,47 @@ func TestRecordsOpenOnlyInTheirPlace(t *testing.T) {
 			Version: rapid.Uint64().Draw(t, "version"),
 		}
 		plain := rapid.SliceOfN(rapid.Byte(), 0, 300).Draw(t, "plain")
-		sealed, err := w.first.Encrypt(seal.Data, a, plain)
+		sealed, err := w.first.Encrypt(seal.PurposeData, a, plain)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if len(sealed) != len(plain)+seal.Overhead {
 			t.Fatalf("overhead %d", len(sealed)-len(plain))
 		}
-		if got, err := w.first.Decrypt(seal.Data, a, sealed); err != nil || !bytes.Equal(got, plain) {
+		if got, err := w.first.Decrypt(seal.PurposeData, a, sealed); err != nil || !bytes.Equal(got, plain) {
 			t.Fatal(got, err)
 		}
 		refused := func(what string, s *seal.Seal, p seal.Purpose, a seal.AAD, b []byte) {
 			t.Helper()
-			if _, err := s.Decrypt(p, a, b); err != seal.ErrOpen {
+			if _, err := s.Decrypt(p, a, b); err != seal.ErrDecrypt {
 				t.Fatalf("%s: %v", what, err)
 			}
 		}
-		refused("other purpose", w.first, seal.Path, a, sealed)
-		refused("other cluster", foreign.first, seal.Data, a, sealed)
+		refused("other purpose", w.first, seal.PurposePath, a, sealed)
+		refused("other cluster", foreign.first, seal.PurposeData, a, sealed)
 		b := a
 		b.Version++
-		refused("other version", w.first, seal.Data, b, sealed)
+		refused("other version", w.first, seal.PurposeData, b, sealed)
 		b = a
 		b.Kind += "x"
-		refused("other kind", w.first, seal.Data, b, sealed)
+		refused("other kind", w.first, seal.PurposeData, b, sealed)
 		b = a
 		b.Token = append(bytes.Clone(a.Token), 0)
-		refused("other token", w.first, seal.Data, b, sealed)
+		refused("other token", w.first, seal.PurposeData, b, sealed)
 		if len(a.Token) > 0 { // the AAD separates kind and token
 			b = seal.AAD{Kind: a.Kind + string(a.Token[:1]), Token: a.Token[1:], Version: a.Version}
-			refused("moved border", w.first, seal.Data, b, sealed)
+			refused("moved border", w.first, seal.PurposeData, b, sealed)
 		}
 		bit := rapid.IntRange(0, 8*len(sealed)-1).Draw(t, "bit")
 		flipped := bytes.Clone(sealed)
 		flipped[bit/8] ^= 1 << (bit % 8)
-		refused("flipped bit", w.first, seal.Data, a, flipped)
-		refused("cut", w.first, seal.Data, a, sealed[:rapid.IntRange(0, len(sealed)-1).Draw(t, "cut")])
-		refused("longer", w.first, seal.Data, a, append(sealed, 0))
+		refused("flipped bit", w.first, seal.PurposeData, a, flipped)
+		refused("cut", w.first, seal.PurposeData, a, sealed[:rapid.IntRange(0, len(sealed)-1).Draw(t, "cut")])
+		refused("longer", w.first, seal.PurposeData, a, append(sealed, 0))
 	})
 }
 
-func TestWireCiphertext(t *testing.T) {
+func TestDetachedCiphertextRoundTrip(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	other := seal.New(seal.Config{Logger: quiet})
@@ -159,20 +159,20 @@ func TestWireCiphertext(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, plain := range [][]byte{nil, []byte("x"), bytes.Repeat([]byte("spike"), 1000)} {
-		nonce, ct, err := w.first.EncryptWire(plain)
+		nonce, ct, err := w.first.EncryptDetached(plain)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(ct) != len(plain)+seal.WireOverhead {
+		if len(ct) != len(plain)+seal.DetachedOverhead {
 			t.Fatalf("overhead %d", len(ct)-len(plain))
 		}
-		if got, err := other.DecryptWire(nonce[:], ct); err != nil || !bytes.Equal(got, plain) {
+		if got, err := other.DecryptDetached(nonce[:], ct); err != nil || !bytes.Equal(got, plain) {
 			t.Fatal(got, err)
 		}
 		for i := range ct {
 			bad := bytes.Clone(ct)
 			bad[i] ^= 0x80
-			if _, err := other.DecryptWire(nonce[:], bad); err != seal.ErrOpen {
+			if _, err := other.DecryptDetached(nonce[:], bad); err != seal.ErrDecrypt {
 				t.Fatalf("byte %d altered: %v", i, err)
 			}
 			if len(plain) > 10 && i > 60 {
@@ -180,17 +180,17 @@ func TestWireCiphertext(t *testing.T) {
 			}
 		}
 		nonce[3]++
-		if _, err := other.DecryptWire(nonce[:], ct); err != seal.ErrOpen {
+		if _, err := other.DecryptDetached(nonce[:], ct); err != seal.ErrDecrypt {
 			t.Fatalf("other nonce: %v", err)
 		}
 	}
-	nonce, ct, _ := w.first.EncryptWire([]byte("x"))
+	nonce, ct, _ := w.first.EncryptDetached([]byte("x"))
 	for name, err := range map[string]error{
-		"short nonce": second(other.DecryptWire(nonce[:11], ct)),
-		"no nonce":    second(other.DecryptWire(nil, ct)),
-		"short":       second(other.DecryptWire(nonce[:], ct[:seal.WireOverhead-1])),
+		"short nonce": second(other.DecryptDetached(nonce[:11], ct)),
+		"no nonce":    second(other.DecryptDetached(nil, ct)),
+		"short":       second(other.DecryptDetached(nonce[:], ct[:seal.DetachedOverhead-1])),
 	} {
-		if err != seal.ErrOpen {
+		if err != seal.ErrDecrypt {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -214,10 +214,10 @@ func TestMACsAreSeparate(t *testing.T) {
 		}
 		seen[m] = i
 	}
-	if under, err := s.TokenUnder(id, "secret", "x"); err != nil || under != a {
+	if under, err := s.TokenWithKey(id, "secret", "x"); err != nil || under != a {
 		t.Errorf("TokenUnder: %v", err)
 	}
-	if _, err := s.TokenUnder(make([]byte, 8), "secret", "x"); !errors.Is(err, seal.ErrPurpose) {
+	if _, err := s.TokenWithKey(make([]byte, 8), "secret", "x"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Errorf("TokenUnder an unknown key: %v", err)
 	}
 	h1, _ := s.HashPath("a/b")
@@ -232,19 +232,19 @@ func TestLimits(t *testing.T) {
 	t.Parallel()
 	s := newWorld(t, 1, 1).first
 	long := string(make([]byte, 10_000))
-	_, e1 := s.Encrypt(seal.Data, seal.AAD{Kind: long}, nil)
+	_, e1 := s.Encrypt(seal.PurposeData, seal.AAD{Kind: long}, nil)
 	_, _, e2 := s.Token("k", long)
 	_, e3 := s.HashPath(long)
-	_, e4 := s.Encrypt(seal.Data, aSecret, make([]byte, seal.MaxPlaintext+1))
+	_, e4 := s.Encrypt(seal.PurposeData, aSecret, make([]byte, seal.MaxPlaintext+1))
 	for i, err := range []error{e1, e2, e3, e4} {
 		if !errors.Is(err, seal.ErrTooLarge) {
 			t.Errorf("%d: %v", i+1, err)
 		}
 	}
-	if _, err := s.Encrypt("no such purpose", aSecret, nil); !errors.Is(err, seal.ErrPurpose) {
+	if _, err := s.Encrypt("no such purpose", aSecret, nil); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Error(err)
 	}
-	if _, err := s.Epoch("no such purpose"); !errors.Is(err, seal.ErrPurpose) {
+	if _, err := s.Epoch("no such purpose"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 		t.Error(err)
 	}
 }
@@ -253,7 +253,7 @@ func TestLockAmongOperations(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	s := w.first
-	sealed, err := s.Encrypt(seal.Data, aSecret, []byte("hello"))
+	sealed, err := s.Encrypt(seal.PurposeData, aSecret, []byte("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -267,7 +267,7 @@ func TestLockAmongOperations(t *testing.T) {
 					return
 				default:
 				}
-				got, err := s.Decrypt(seal.Data, aSecret, sealed)
+				got, err := s.Decrypt(seal.PurposeData, aSecret, sealed)
 				if err == nil && string(got) != "hello" || err != nil && !errors.Is(err, seal.ErrSealed) {
 					t.Errorf("%q, %v", got, err)
 					return
@@ -290,7 +290,7 @@ func TestLockAmongOperations(t *testing.T) {
 }
 
 // A Lock during an unsealing must win.
-func TestLockBeatsUnsealUnderWay(t *testing.T) {
+func TestLockCancelsUnsealInFlight(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
 	s := seal.New(seal.Config{Logger: quiet})
@@ -303,21 +303,21 @@ func TestLockBeatsUnsealUnderWay(t *testing.T) {
 	<-gate.asked
 	s.Lock()
 	close(gate.go_)
-	if err := <-done; !errors.Is(err, seal.ErrSealed) || !s.Sealed() {
-		t.Fatalf("err %v, sealed %v", err, s.Sealed())
+	if err := <-done; !errors.Is(err, seal.ErrSealed) || !s.IsSealed() {
+		t.Fatalf("err %v, sealed %v", err, s.IsSealed())
 	}
 }
 
 // Every operation gives the keys back, also when it fails. Otherwise Lock would never wipe them.
-func TestOperationsGiveKeysBack(t *testing.T) {
+func TestOperationsReleaseKeys(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 3, 2)
 	s, st := w.first, w.now()
-	record, err := s.Encrypt(seal.Data, aSecret, []byte("x"))
+	record, err := s.Encrypt(seal.PurposeData, aSecret, []byte("x"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	nonce, wire, err := s.EncryptWire([]byte("x"))
+	nonce, wire, err := s.EncryptDetached([]byte("x"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -345,19 +345,22 @@ func TestOperationsGiveKeysBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, do := range map[string]func(seal.State){
-		"Encrypt": func(seal.State) { _, _ = s.Encrypt(seal.Data, aSecret, nil); _, _ = s.Encrypt("none", aSecret, nil) },
-		"Decrypt": func(seal.State) {
-			_, _ = s.Decrypt(seal.Data, aSecret, record)
-			_, _ = s.Decrypt(seal.Data, aSecret, record[:40])
-			_, _ = s.Decrypt(seal.Data, aSecret, nil)
-			_, _ = s.Decrypt(seal.Cipher, aSecret, record)
+		"Encrypt": func(seal.State) {
+			_, _ = s.Encrypt(seal.PurposeData, aSecret, nil)
+			_, _ = s.Encrypt("none", aSecret, nil)
 		},
-		"Epoch":         func(seal.State) { _, _ = s.Epoch(seal.Data); _, _ = s.Epoch("none") },
-		"RetiredEpochs": func(seal.State) { _, _ = s.RetiredEpochs(seal.Data) },
+		"Decrypt": func(seal.State) {
+			_, _ = s.Decrypt(seal.PurposeData, aSecret, record)
+			_, _ = s.Decrypt(seal.PurposeData, aSecret, record[:40])
+			_, _ = s.Decrypt(seal.PurposeData, aSecret, nil)
+			_, _ = s.Decrypt(seal.PurposeCipher, aSecret, record)
+		},
+		"Epoch":         func(seal.State) { _, _ = s.Epoch(seal.PurposeData); _, _ = s.Epoch("none") },
+		"RetiredEpochs": func(seal.State) { _, _ = s.RetiredEpochs(seal.PurposeData) },
 		"Token":         func(seal.State) { _, _, _ = s.Token("k", "n") },
 		"TokenUnder": func(seal.State) {
-			_, _ = s.TokenUnder(id, "k", "n")
-			_, _ = s.TokenUnder(make([]byte, len(id)), "k", "n")
+			_, _ = s.TokenWithKey(id, "k", "n")
+			_, _ = s.TokenWithKey(make([]byte, len(id)), "k", "n")
 		},
 		"HashPaths": func(seal.State) {
 			_, _ = s.HashPath("a")
@@ -370,8 +373,8 @@ func TestOperationsGiveKeysBack(t *testing.T) {
 			_, _ = s.IsArchiveTag("a", tag[:])
 			_, _ = s.IsArchiveTag("b", tag[:])
 		},
-		"EncryptWire": func(seal.State) { _, _, _ = s.EncryptWire(nil) },
-		"DecryptWire": func(seal.State) { _, _ = s.DecryptWire(nonce[:], wire); _, _ = s.DecryptWire(nonce[:], nil) },
+		"EncryptWire": func(seal.State) { _, _, _ = s.EncryptDetached(nil) },
+		"DecryptWire": func(seal.State) { _, _ = s.DecryptDetached(nonce[:], wire); _, _ = s.DecryptDetached(nonce[:], nil) },
 		"streams": func(seal.State) {
 			fill(s.EncryptStream(&stream))
 			drain(s.DecryptStream(bytes.NewReader(stream.Bytes())))
@@ -380,36 +383,36 @@ func TestOperationsGiveKeysBack(t *testing.T) {
 			drain(s.OpenArchive(bytes.NewReader(archive.Bytes()), nil))
 			drain(s.OpenArchive(bytes.NewReader(archive.Bytes()), []byte("another")))
 		},
-		"Recovery":      func(st seal.State) { _, _ = s.Recovery(st) },
+		"Recovery":      func(st seal.State) { _, _ = s.RecoveryShares(st) },
 		"Inspect":       func(st seal.State) { _, _ = s.Inspect(ctx, st, w.all()) },
 		"Refill":        func(st seal.State) { _, _ = s.Refill(ctx, st, w.all()) },
 		"Epochs":        func(st seal.State) { _, _ = s.Epochs(st) },
-		"Reinstate":     func(st seal.State) { _, _, _ = s.Reinstate(st) },
-		"Follow":        func(st seal.State) { _ = s.Follow(st) },
+		"Reinstate":     func(st seal.State) { _, _, _ = s.ReactivateArchivedKeys(st) },
+		"Follow":        func(st seal.State) { _ = s.ReloadKeyring(st) },
 		"Unseal":        func(st seal.State) { _, _ = s.Unseal(ctx, st, w.all()) },
-		"ShareSetInUse": func(seal.State) { s.ShareSetInUse(); s.Inherited() },
+		"ShareSetInUse": func(seal.State) { s.ShareSetInUse(); s.HasInheritedKeys() },
 		"Reinstated": func(st seal.State) {
-			if r, _, err := s.Reinstated(st); err == nil {
+			if r, _, err := s.WithArchivedKeys(st); err == nil {
 				r.Lock()
 			}
 		},
 		"Rotate": func(st seal.State) {
 			l := &ledger{state: st}
-			_ = s.Rotate(ctx, l, []seal.Purpose{seal.Cipher})
-			_ = s.Archive(ctx, l, seal.Data, [][]byte{seal.RecordEpoch(record)}, l.now().Generation)
-			_, _ = s.Prune(ctx, l, time.Now())
+			_ = s.Rotate(ctx, l, []seal.Purpose{seal.PurposeCipher})
+			_ = s.ArchiveKeys(ctx, l, seal.PurposeData, [][]byte{seal.RecordEpoch(record)}, l.now().Generation)
+			_, _ = s.PruneKeys(ctx, l, time.Now())
 		},
 	} {
 		for what, state := range map[string]seal.State{"its state": st, "another share set": foreign, "forged fingerprints": forged, "a sealed state": sealed, "a damaged keyring": damaged, "no share set": {}} {
-			if do(state); s.Sealed() || s.Users() != 0 {
-				t.Fatalf("%s with %s: sealed %t, and %d have the keys", name, what, s.Sealed(), s.Users())
+			if do(state); s.IsSealed() || s.Users() != 0 {
+				t.Fatalf("%s with %s: sealed %t, and %d have the keys", name, what, s.IsSealed(), s.Users())
 			}
 		}
 	}
 }
 
 // Lock may come at any moment while keys for an archive are made. They never outlive it.
-func TestLockBeatsReinstated(t *testing.T) {
+func TestLockAlsoLocksChildSeals(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, 2)
 	st := w.now()
@@ -428,9 +431,9 @@ func TestLockBeatsReinstated(t *testing.T) {
 			s.Lock()
 		})
 		close(began)
-		reader, _, err := s.Reinstated(st)
+		reader, _, err := s.WithArchivedKeys(st)
 		wait.Wait()
-		if err == nil && !reader.Sealed() {
+		if err == nil && !reader.IsSealed() {
 			reader.Lock()
 			t.Fatal("the keys for an archive outlived the lock")
 		}
@@ -442,7 +445,7 @@ type gatedKeeper struct {
 	asked, go_ chan struct{}
 }
 
-func (k *gatedKeeper) Fetch(ctx context.Context, s seal.Slot) ([]byte, error) {
+func (k *gatedKeeper) Fetch(ctx context.Context, s seal.ShareRef) ([]byte, error) {
 	close(k.asked)
 	<-k.go_
 	return k.Keeper.Fetch(ctx, s)
@@ -453,11 +456,11 @@ func BenchmarkEncryptDecrypt256(b *testing.B) {
 	plain := make([]byte, 256)
 	b.ReportAllocs()
 	for b.Loop() {
-		sealed, err := s.Encrypt(seal.Data, aSecret, plain)
+		sealed, err := s.Encrypt(seal.PurposeData, aSecret, plain)
 		if err != nil {
 			b.Fatal(err)
 		}
-		if _, err := s.Decrypt(seal.Data, aSecret, sealed); err != nil {
+		if _, err := s.Decrypt(seal.PurposeData, aSecret, sealed); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -504,8 +507,8 @@ func TestNamesAtTheirLimits(t *testing.T) {
 	for over, want := range []error{nil, seal.ErrTooLarge} {
 		name, path := strings.Repeat("n", 4096+over), strings.Repeat("n", 8192+over)
 		errs := map[string]error{}
-		_, errs["kind"] = s.Encrypt(seal.Data, seal.AAD{Kind: name}, nil)
-		_, errs["token"] = s.Encrypt(seal.Data, seal.AAD{Token: []byte(name)}, nil)
+		_, errs["kind"] = s.Encrypt(seal.PurposeData, seal.AAD{Kind: name}, nil)
+		_, errs["token"] = s.Encrypt(seal.PurposeData, seal.AAD{Token: []byte(name)}, nil)
 		_, _, errs["Token"] = s.Token(name[:4096], name)
 		_, errs["HashPath"] = s.HashPath(path)
 		_, errs["HashPaths"] = s.HashPaths(path)
@@ -524,7 +527,7 @@ func TestNamesAtTheirLimits(t *testing.T) {
 		t.Error("more than 64 MiB:", err)
 	}
 	for _, id := range [][]byte{nil, make([]byte, 7)} {
-		if _, err := s.TokenUnder(id, "k", "n"); !errors.Is(err, seal.ErrPurpose) {
+		if _, err := s.TokenWithKey(id, "k", "n"); !errors.Is(err, seal.ErrNoKeyForPurpose) {
 			t.Errorf("key id %x: %v", id, err)
 		}
 	}

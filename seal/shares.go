@@ -32,27 +32,27 @@ const (
 	coefficientBytes = 48
 )
 
-// newRoot returns a random root key. It is never zero, because an all-zero share means "none" to
+// newRootKey returns a random root key. It is never zero, because an all-zero share means "none" to
 // SPIKE.
-func newRoot() (root *locked.Buffer) {
+func newRootKey() (root *locked.Buffer) {
 	erase.Do(func() {
 		b, err := group.P256.RandomNonZeroScalar(rand.Reader).MarshalBinary()
 		if err != nil {
 			panic("seal: a P-256 scalar always has a binary form: " + err.Error())
 		}
-		root = locked.Take(b)
+		root = locked.Move(b)
 	})
 	return root
 }
 
-// split computes shares 1 … n. The result depends only on the arguments. So any unsealed peer can
+// splitRootKey computes shares 1 … n. The result depends only on the arguments. So any unsealed peer can
 // give a Keeper the same share again.
-func split(root []byte, set [16]byte, n, t int) (shares []*locked.Buffer, err error) {
-	erase.Do(func() { shares, err = splitWithin(root, set, n, t) })
+func splitRootKey(root []byte, set [16]byte, n, t int) (shares []*locked.Buffer, err error) {
+	erase.Do(func() { shares, err = splitRootKeyUnerased(root, set, n, t) })
 	return shares, err
 }
 
-func splitWithin(root []byte, set [16]byte, n, t int) ([]*locked.Buffer, error) {
+func splitRootKeyUnerased(root []byte, set [16]byte, n, t int) ([]*locked.Buffer, error) {
 	coefficients := make([]group.Scalar, t)
 	coefficients[0] = group.P256.NewScalar()
 	if err := coefficients[0].UnmarshalBinary(root); err != nil {
@@ -60,7 +60,7 @@ func splitWithin(root []byte, set [16]byte, n, t int) ([]*locked.Buffer, error) 
 	}
 	for i := 1; i < t; i++ {
 		stream, err := hkdf.Key(sha256.New, root, nil,
-			label("spike-ha/seal/1/share-coefficient", set[:], []byte{byte(t), byte(i)}), coefficientBytes)
+			kdfLabel("spike-ha/seal/1/share-coefficient", set[:], []byte{byte(t), byte(i)}), coefficientBytes)
 		if err != nil {
 			return nil, fmt.Errorf("seal: deriving a share: %w", err)
 		}
@@ -74,25 +74,25 @@ func splitWithin(root []byte, set [16]byte, n, t int) ([]*locked.Buffer, error) 
 		if err != nil {
 			return nil, fmt.Errorf("seal: deriving a share: %w", err)
 		}
-		shares[i] = locked.Take(b)
+		shares[i] = locked.Move(b)
 	}
 	return shares, nil
 }
 
-// point is a share and its index.
-type point struct {
+// indexedShare is a share and its index.
+type indexedShare struct {
 	index int
 	share []byte
 }
 
-// join recovers the root key from exactly t points with different indexes. It checks the indexes,
+// combineShares recovers the root key from exactly t points with different indexes. It checks the indexes,
 // because circl panics on equal ones. The threshold of circl is one lower than ours.
-func join(points []point) (root *locked.Buffer, err error) {
-	erase.Do(func() { root, err = joinWithin(points) })
+func combineShares(points []indexedShare) (root *locked.Buffer, err error) {
+	erase.Do(func() { root, err = combineSharesUnerased(points) })
 	return root, err
 }
 
-func joinWithin(points []point) (*locked.Buffer, error) {
+func combineSharesUnerased(points []indexedShare) (*locked.Buffer, error) {
 	seen := make(map[int]bool, len(points))
 	shares := make([]secretsharing.Share, 0, len(points))
 	for _, p := range points {
@@ -107,7 +107,7 @@ func joinWithin(points []point) (*locked.Buffer, error) {
 		shares = append(shares, secretsharing.Share{ID: group.P256.NewScalar().SetUint64(uint64(p.index)), Value: value})
 	}
 	if len(shares) == 0 {
-		return nil, fmt.Errorf("%w: no shares", ErrShareSet)
+		return nil, fmt.Errorf("%w: no shares", ErrInvalidShareSet)
 	}
 	secret, err := secretsharing.Recover(uint(len(shares)-1), shares)
 	if err != nil {
@@ -117,7 +117,7 @@ func joinWithin(points []point) (*locked.Buffer, error) {
 	if err != nil {
 		return nil, fmt.Errorf("seal: recovering the root key: %w", err)
 	}
-	return locked.Take(b), nil
+	return locked.Move(b), nil
 }
 
 // fingerprint returns a hash that identifies a share. It reveals nothing, because a share is a
@@ -134,8 +134,8 @@ func fingerprint(set [16]byte, index int, share []byte) (f [32]byte) {
 	return f
 }
 
-// fits reports, in constant time, whether share is the one with that index in the set.
-func (s *ShareSet) fits(index int, share []byte) bool {
+// matchesShare reports, in constant time, whether share is the one with that index in the set.
+func (s *ShareSet) matchesShare(index int, share []byte) bool {
 	if index < 1 || index > len(s.Fingerprints) || len(share) != shareSize {
 		return false
 	}
@@ -143,31 +143,31 @@ func (s *ShareSet) fits(index int, share []byte) bool {
 	return subtle.ConstantTimeCompare(f[:], s.Fingerprints[index-1][:]) == 1
 }
 
-// madeFrom reports whether the set's shares belong to root. If not, the fingerprints in the state
+// matchesRootKey reports whether the set's shares belong to root. If not, the fingerprints in the state
 // were forged.
-func (s *ShareSet) madeFrom(root []byte) bool {
-	shares, err := split(root, s.ID, s.Shares, s.Threshold)
+func (s *ShareSet) matchesRootKey(root []byte) bool {
+	shares, err := splitRootKey(root, s.ID, s.Shares, s.Threshold)
 	if err != nil {
 		return false
 	}
-	defer destroy(shares)
+	defer destroyAll(shares)
 	for i, share := range shares {
-		if !s.fits(i+1, share.Bytes()) {
+		if !s.matchesShare(i+1, share.Bytes()) {
 			return false
 		}
 	}
 	return true
 }
 
-func destroy(buffers []*locked.Buffer) {
+func destroyAll(buffers []*locked.Buffer) {
 	for _, b := range buffers {
 		b.Destroy()
 	}
 }
 
-// label returns the info of a key derivation: a fixed name and the parts, each after its length. So
+// kdfLabel returns the info of a key derivation: a fixed name and the parts, each after its length. So
 // different lists of parts never give the same bytes.
-func label(name string, parts ...[]byte) string {
+func kdfLabel(name string, parts ...[]byte) string {
 	b := append([]byte(name), 0)
 	for _, p := range parts {
 		b = binary.BigEndian.AppendUint32(b, uint32(len(p)))
@@ -176,7 +176,7 @@ func label(name string, parts ...[]byte) string {
 	return string(b)
 }
 
-func sum(b []byte) []byte {
+func sha256Sum(b []byte) []byte {
 	h := sha256.Sum256(b)
 	return h[:]
 }

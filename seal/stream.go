@@ -32,38 +32,38 @@ import (
 // each stream has its own key, and its nonces need no stored counter.
 
 const (
-	saltSize     = 32
-	streamHeader = 1 + epochIDSize + processIDSize + saltSize
+	saltSize         = 32
+	streamHeaderSize = 1 + epochIDSize + processIDSize + saltSize
 
-	// StreamChunk is the size of the plaintext that is encrypted at once, and so held in memory for
+	// StreamChunkSize is the size of the plaintext that is encrypted at once, and so held in memory for
 	// each stream.
-	StreamChunk = 64 << 10
+	StreamChunkSize = 64 << 10
 	// maxChunks bounds a stream to 256 TiB.
 	maxChunks = 1 << 32
 )
 
-// streamUse separates the uses of streams. A stream for one use does not open for another.
-type streamUse struct {
+// streamKind separates the uses of streams. A stream for one use does not open for another.
+type streamKind struct {
 	format  byte // first byte of the header; it differs from that of records
 	purpose Purpose
 	label   string // label of the key derivation
 }
 
 var (
-	cipherStream  = streamUse{2, Cipher, "spike-ha/seal/1/stream-key"}
-	archiveStream = streamUse{3, Archive, "spike-ha/seal/1/archive-stream-key"}
+	cipherStream  = streamKind{2, PurposeCipher, "spike-ha/seal/1/stream-key"}
+	archiveStream = streamKind{3, PurposeArchive, "spike-ha/seal/1/archive-stream-key"}
 )
 
 // stream has the common parts of both directions.
 type stream struct {
 	seal *Seal
-	use  streamUse
-	// ticket is from the start of the stream. Lock ends the stream, even if the process is unsealed
+	use  streamKind
+	// lockGeneration is from the start of the stream. Lock ends the stream, even if the process is unsealed
 	// again.
-	ticket  uint64
-	header  [streamHeader]byte
-	context []byte // authenticated with the header
-	next    uint64 // number of the next chunk
+	lockGeneration uint64
+	header         [streamHeaderSize]byte
+	context        []byte // authenticated with the header
+	next           uint64 // number of the next chunk
 }
 
 // aad returns the AAD of each chunk: the header, and the context if there is one.
@@ -71,17 +71,17 @@ func (s *stream) aad() []byte {
 	if s.context == nil {
 		return s.header[:]
 	}
-	return append(s.header[:streamHeader:streamHeader], s.context...)
+	return append(s.header[:streamHeaderSize:streamHeaderSize], s.context...)
 }
 
-// work calls f with the cipher and the nonce of the next chunk; f must not keep them. It derives
+// withChunkCipher calls f with the cipher and the nonce of the next chunk; f must not keep them. It derives
 // the key again for each chunk. So a stream that waits for the network holds no key, and after Lock
 // there is none.
-func (s *stream) work(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
+func (s *stream) withChunkCipher(last bool, f func(aead cipher.AEAD, nonce []byte) error) error {
 	if s.next >= maxChunks {
-		return fmt.Errorf("%w: a stream has at most %d bytes", ErrTooLarge, uint64(maxChunks)*StreamChunk)
+		return fmt.Errorf("%w: a stream has at most %d bytes", ErrTooLarge, uint64(maxChunks)*StreamChunkSize)
 	}
-	if s.seal.ticket() != s.ticket {
+	if s.seal.lockGeneration() != s.lockGeneration {
 		return ErrSealed
 	}
 	k, err := s.seal.acquire()
@@ -89,12 +89,12 @@ func (s *stream) work(last bool, f func(aead cipher.AEAD, nonce []byte) error) e
 		return err
 	}
 	defer k.release()
-	id, process, salt := epochID(s.header[1:]), s.header[1+epochIDSize:][:processIDSize], s.header[streamHeader-saltSize:]
+	id, process, salt := epochID(s.header[1:]), s.header[1+epochIDSize:][:processIDSize], s.header[streamHeaderSize-saltSize:]
 	e := k.epochs[id]
 	if e == nil || e.purpose != s.use.purpose {
-		return ErrOpen
+		return ErrDecrypt
 	}
-	info := label(s.use.label, k.cluster.ID[:], id[:], process)
+	info := kdfLabel(s.use.label, k.cluster.ID[:], id[:], process)
 	var nonce [nonceSize]byte
 	binary.BigEndian.PutUint64(nonce[3:], s.next)
 	if last {
@@ -131,8 +131,8 @@ func (s *Seal) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 	return s.encryptStream(cipherStream, dst, nil)
 }
 
-func (s *Seal) encryptStream(use streamUse, dst io.Writer, context []byte) (io.WriteCloser, error) {
-	w := &streamWriter{stream: stream{seal: s, use: use, ticket: s.ticket(), context: context}, dst: dst, buffer: make([]byte, 0, StreamChunk+tagSize)}
+func (s *Seal) encryptStream(use streamKind, dst io.Writer, context []byte) (io.WriteCloser, error) {
+	w := &streamWriter{stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context}, dst: dst, buffer: make([]byte, 0, StreamChunkSize+tagSize)}
 	k, err := s.acquire()
 	if err != nil {
 		return nil, err
@@ -140,9 +140,9 @@ func (s *Seal) encryptStream(use streamUse, dst io.Writer, context []byte) (io.W
 	defer k.release()
 	header := append(w.header[:0], use.format)
 	// Exists, because checkKeyring requires every purpose.
-	id, process := k.current[use.purpose].id, k.writer.Load().process
+	id, process := k.current[use.purpose].id, k.encryptor.Load().process
 	header = append(append(header, id[:]...), process[:]...)
-	rand.Read(header[len(header):streamHeader])
+	rand.Read(header[len(header):streamHeaderSize])
 	return w, nil
 }
 
@@ -158,11 +158,11 @@ var errStreamClosed = errors.New("seal: the stream was closed")
 // Write implements io.Writer.
 func (w *streamWriter) Write(p []byte) (n int, err error) {
 	for len(p) > 0 && w.err == nil {
-		if len(w.buffer) == StreamChunk { // more data follows, so this is not the last chunk
+		if len(w.buffer) == StreamChunkSize { // more data follows, so this is not the last chunk
 			w.flush(false)
 			continue
 		}
-		part := p[:min(len(p), StreamChunk-len(w.buffer))]
+		part := p[:min(len(p), StreamChunkSize-len(w.buffer))]
 		w.buffer = append(w.buffer, part...)
 		p, n = p[len(part):], n+len(part)
 	}
@@ -185,7 +185,7 @@ func (w *streamWriter) Close() error {
 func (w *streamWriter) flush(last bool) {
 	first := w.next == 0
 	sealed := w.buffer
-	w.err = w.work(last, func(aead cipher.AEAD, nonce []byte) error {
+	w.err = w.withChunkCipher(last, func(aead cipher.AEAD, nonce []byte) error {
 		// In place, because the buffer has room for the tag.
 		sealed = aead.Seal(sealed[:0], nonce, sealed, w.aad())
 		return nil
@@ -204,14 +204,14 @@ func (w *streamWriter) flush(last bool) {
 // passes data on earlier must be able to report that it was cut.
 //
 // The reader reads src to its end. Only one goroutine may use it. It returns the errors of src,
-// ErrSealed after Lock, and ErrOpen for any fault of the bytes. Error of DecryptStream: ErrSealed.
+// ErrSealed after Lock, and ErrDecrypt for any fault of the bytes. Error of DecryptStream: ErrSealed.
 func (s *Seal) DecryptStream(src io.Reader) (io.Reader, error) {
 	return s.decryptStream(cipherStream, src, nil)
 }
 
-func (s *Seal) decryptStream(use streamUse, src io.Reader, context []byte) (io.Reader, error) {
-	r := &streamReader{stream: stream{seal: s, use: use, ticket: s.ticket(), context: context}, src: src}
-	if s.Sealed() {
+func (s *Seal) decryptStream(use streamKind, src io.Reader, context []byte) (io.Reader, error) {
+	r := &streamReader{stream: stream{seal: s, use: use, lockGeneration: s.lockGeneration(), context: context}, src: src}
+	if s.IsSealed() {
 		return nil, ErrSealed
 	}
 	return r, nil
@@ -247,14 +247,14 @@ func (r *streamReader) Read(p []byte) (int, error) {
 
 // fill decrypts the next chunk. It may set both plain and err. Then Read returns the data first.
 func (r *streamReader) fill() {
-	const sealed = StreamChunk + tagSize
+	const sealed = StreamChunkSize + tagSize
 	if r.buffer == nil {
 		if _, err := io.ReadFull(r.src, r.header[:]); err != nil {
-			r.err = cut(err)
+			r.err = eofAsDecryptError(err)
 			return
 		}
 		if r.header[0] != r.use.format {
-			r.err = ErrOpen
+			r.err = ErrDecrypt
 			return
 		}
 		r.buffer = make([]byte, sealed+1)
@@ -264,21 +264,21 @@ func (r *streamReader) fill() {
 	n += r.ahead
 	last := err != nil
 	switch {
-	case last && !errors.Is(cut(err), ErrOpen):
+	case last && !errors.Is(eofAsDecryptError(err), ErrDecrypt):
 		r.err = err
 		return
 	case last && (n < tagSize || n == tagSize && r.next > 0):
 		// The stream was cut, or has an empty last chunk, which EncryptStream never writes.
-		r.err = ErrOpen
+		r.err = ErrDecrypt
 		return
 	case !last:
 		n = sealed
 	}
 	r.ahead = 1
 	var plain []byte
-	r.err = r.work(last, func(aead cipher.AEAD, nonce []byte) (err error) {
+	r.err = r.withChunkCipher(last, func(aead cipher.AEAD, nonce []byte) (err error) {
 		if plain, err = aead.Open(r.buffer[:0], nonce, r.buffer[:n], r.aad()); err != nil { // in place
-			return ErrOpen
+			return ErrDecrypt
 		}
 		return nil
 	})
@@ -291,10 +291,10 @@ func (r *streamReader) fill() {
 	}
 }
 
-// cut turns an early end of the source into ErrOpen.
-func cut(err error) error {
+// eofAsDecryptError turns an early end of the source into ErrDecrypt.
+func eofAsDecryptError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return ErrOpen
+		return ErrDecrypt
 	}
 	return err
 }

@@ -17,7 +17,7 @@ import (
 
 const (
 	streamHead  = 57
-	streamChunk = seal.StreamChunk + 16
+	streamChunk = seal.StreamChunkSize + 16
 )
 
 func sealStream(t testing.TB, s *seal.Seal, plain []byte) []byte {
@@ -55,10 +55,10 @@ func random(n int) []byte {
 func TestStreams(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
-	for _, n := range []int{0, 1, 100, seal.StreamChunk - 1, seal.StreamChunk, seal.StreamChunk + 1, 3 * seal.StreamChunk, 3*seal.StreamChunk + 7} {
+	for _, n := range []int{0, 1, 100, seal.StreamChunkSize - 1, seal.StreamChunkSize, seal.StreamChunkSize + 1, 3 * seal.StreamChunkSize, 3*seal.StreamChunkSize + 7} {
 		plain := random(n)
 		sealed := sealStream(t, w.first, plain)
-		if want := streamHead + n + 16*max(1, (n+seal.StreamChunk-1)/seal.StreamChunk); len(sealed) != want {
+		if want := streamHead + n + 16*max(1, (n+seal.StreamChunkSize-1)/seal.StreamChunkSize); len(sealed) != want {
 			t.Errorf("%d bytes became %d, want %d", n, len(sealed), want)
 		}
 		if got, err := openStream(w.first, sealed); err != nil || !bytes.Equal(got, plain) {
@@ -74,10 +74,10 @@ func TestStreams(t *testing.T) {
 func TestStreamsInAnyPieces(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
-	plain := random(3*seal.StreamChunk + 100)
+	plain := random(3*seal.StreamChunkSize + 100)
 	rapid.Check(t, func(t *rapid.T) {
-		end := rapid.OneOf(rapid.IntRange(0, len(plain)), rapid.SampledFrom([]int{0, seal.StreamChunk, 2 * seal.StreamChunk})).Draw(t, "length")
-		piece := rapid.OneOf(rapid.IntRange(1, 100), rapid.IntRange(1, 3*seal.StreamChunk))
+		end := rapid.OneOf(rapid.IntRange(0, len(plain)), rapid.SampledFrom([]int{0, seal.StreamChunkSize, 2 * seal.StreamChunkSize})).Draw(t, "length")
+		piece := rapid.OneOf(rapid.IntRange(1, 100), rapid.IntRange(1, 3*seal.StreamChunkSize))
 		var out bytes.Buffer
 		e, err := w.first.EncryptStream(&out)
 		for left := plain[:end]; len(left) > 0 && err == nil; {
@@ -108,14 +108,14 @@ func TestStreamsInAnyPieces(t *testing.T) {
 	})
 }
 
-// Any change of the bytes ends in ErrOpen. The data returned before that is a prefix of the
+// Any change of the bytes ends in ErrDecrypt. The data returned before that is a prefix of the
 // plaintext.
 func TestStreamsRefuse(t *testing.T) {
 	t.Parallel()
 	w, other := newWorld(t, 1, 1), newWorld(t, 1, 1)
-	plain := random(2*seal.StreamChunk + 5)
+	plain := random(2*seal.StreamChunkSize + 5)
 	whole := sealStream(t, w.first, plain)
-	even := sealStream(t, w.first, plain[:2*seal.StreamChunk])
+	even := sealStream(t, w.first, plain[:2*seal.StreamChunkSize])
 	empty := sealStream(t, w.first, nil)
 	another := sealStream(t, w.first, plain)
 	chunk := func(b []byte, i int) []byte {
@@ -157,15 +157,15 @@ func TestStreamsRefuse(t *testing.T) {
 	}
 	for about, sealed := range cases {
 		got, err := openStream(w.first, sealed)
-		if !errors.Is(err, seal.ErrOpen) || !bytes.HasPrefix(plain, got) || len(got)%seal.StreamChunk != 0 {
+		if !errors.Is(err, seal.ErrDecrypt) || !bytes.HasPrefix(plain, got) || len(got)%seal.StreamChunkSize != 0 {
 			t.Errorf("%s: %d bytes, %v", about, len(got), err)
 		}
 	}
-	record, err := w.first.Encrypt(seal.Cipher, seal.AAD{}, plain)
+	record, err := w.first.Encrypt(seal.PurposeCipher, seal.AAD{}, plain)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := openStream(w.first, record); !errors.Is(err, seal.ErrOpen) {
+	if _, err := openStream(w.first, record); !errors.Is(err, seal.ErrDecrypt) {
 		t.Errorf("a record: %v", err)
 	}
 }
@@ -173,7 +173,7 @@ func TestStreamsRefuse(t *testing.T) {
 func TestStreamsOpenAfterARotationAndOnOtherPeers(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
-	plain := random(2 * seal.StreamChunk)
+	plain := random(2 * seal.StreamChunkSize)
 	old := sealStream(t, w.first, plain)
 	var out bytes.Buffer
 	// Begins under the old key and ends under the new one.
@@ -217,19 +217,19 @@ func TestLockEndsStreams(t *testing.T) {
 	for _, back := range []bool{false, true} {
 		t.Run(fmt.Sprintf("unsealed again %v", back), func(t *testing.T) {
 			w := newWorld(t, 1, 1)
-			sealed := sealStream(t, w.first, random(3*seal.StreamChunk))
+			sealed := sealStream(t, w.first, random(3*seal.StreamChunkSize))
 			r, err := w.first.DecryptStream(bytes.NewReader(sealed))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := io.ReadFull(r, make([]byte, seal.StreamChunk)); err != nil {
+			if _, err := io.ReadFull(r, make([]byte, seal.StreamChunkSize)); err != nil {
 				t.Fatal(err)
 			}
 			e, err := w.first.EncryptStream(io.Discard)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := e.Write(random(seal.StreamChunk + 1)); err != nil {
+			if _, err := e.Write(random(seal.StreamChunkSize + 1)); err != nil {
 				t.Fatal(err)
 			}
 			w.first.Lock()
@@ -260,7 +260,7 @@ func TestStreamsPassErrorsOn(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, 1)
 	broken := errors.New("broken pipe")
-	sealed := sealStream(t, w.first, random(3*seal.StreamChunk))
+	sealed := sealStream(t, w.first, random(3*seal.StreamChunkSize))
 	for _, at := range []int{0, 10, streamHead, streamHead + 100, streamHead + streamChunk, len(sealed)} {
 		r, err := w.first.DecryptStream(io.MultiReader(bytes.NewReader(sealed[:at]), iotest.ErrReader(broken)))
 		if err != nil {
@@ -279,7 +279,7 @@ func TestStreamsPassErrorsOn(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 2 {
-		if _, err := e.Write(random(seal.StreamChunk + 1)); !errors.Is(err, broken) {
+		if _, err := e.Write(random(seal.StreamChunkSize + 1)); !errors.Is(err, broken) {
 			t.Errorf("writing: %v", err)
 		}
 	}
@@ -290,7 +290,7 @@ func TestStreamsPassErrorsOn(t *testing.T) {
 
 func FuzzStream(f *testing.F) {
 	w := newWorld(f, 1, 1)
-	plain := random(seal.StreamChunk + 3)
+	plain := random(seal.StreamChunkSize + 3)
 	whole := sealStream(f, w.first, plain)
 	f.Add(whole)
 	f.Add(sealStream(f, w.first, nil))
@@ -301,7 +301,7 @@ func FuzzStream(f *testing.F) {
 		if err == nil && !bytes.HasPrefix(plain, got) {
 			t.Fatalf("%d bytes that nobody sealed opened", len(b))
 		}
-		if err != nil && !errors.Is(err, seal.ErrOpen) {
+		if err != nil && !errors.Is(err, seal.ErrDecrypt) {
 			t.Fatal(err)
 		}
 	})

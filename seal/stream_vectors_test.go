@@ -40,7 +40,7 @@ func sealStreamWith(t *testing.T, s *Seal, fill byte, plain []byte) []byte {
 		t.Fatal(err)
 	}
 	header := &w.(*streamWriter).header
-	for i := 1 + epochIDSize; i < streamHeader; i++ {
+	for i := 1 + epochIDSize; i < streamHeaderSize; i++ {
 		header[i] = fill
 	}
 	if _, err := w.Write(plain); err != nil {
@@ -112,12 +112,12 @@ func writeStreamVectors(t *testing.T, s *Seal) {
 	emit("an unknown format", "ErrOpen", "", alter(short, 0))
 	emit("an unknown epoch", "ErrOpen", "", alter(short, 4))
 	emit("another process", "ErrOpen", "", alter(short, 20))
-	emit("another salt", "ErrOpen", "", alter(short, streamHeader-1))
-	emit("an altered byte", "ErrOpen", "", alter(short, streamHeader))
+	emit("another salt", "ErrOpen", "", alter(short, streamHeaderSize-1))
+	emit("an altered byte", "ErrOpen", "", alter(short, streamHeaderSize))
 	emit("cut", "ErrOpen", "", short[:len(short)-1])
-	emit("a header alone", "ErrOpen", "", short[:streamHeader])
+	emit("a header alone", "ErrOpen", "", short[:streamHeaderSize])
 	emit("a byte more", "ErrOpen", "", append(bytes.Clone(short), 0))
-	for _, n := range []int{StreamChunk, StreamChunk + 1, 2*StreamChunk + 5} {
+	for _, n := range []int{StreamChunkSize, StreamChunkSize + 1, 2*StreamChunkSize + 5} {
 		sum := sha256.Sum256(sealStreamWith(t, s, 0x78, pattern(n)))
 		fmt.Fprintf(&out, "\nvector: long stream\nabout: %d bytes\nexpect: ok\nlength: %d\nfill: 78\nsha-256: %x\n", n, n, sum)
 	}
@@ -127,7 +127,7 @@ func writeStreamVectors(t *testing.T, s *Seal) {
 }
 
 // No chunk number is used twice. The stream ends with the last possible number.
-func TestStreamsEndBeforeTheirNumbersDo(t *testing.T) {
+func TestStreamsEndBeforeChunkCounterOverflows(t *testing.T) {
 	s := streamKeys(t)
 	var out bytes.Buffer
 	w, err := s.EncryptStream(&out)
@@ -135,7 +135,7 @@ func TestStreamsEndBeforeTheirNumbersDo(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.(*streamWriter).next = maxChunks - 1
-	if _, err := w.Write(make([]byte, StreamChunk+1)); err != nil {
+	if _, err := w.Write(make([]byte, StreamChunkSize+1)); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.Close(); !errors.Is(err, ErrTooLarge) {
@@ -160,7 +160,7 @@ func TestStreamsHaveOneForm(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.Write(make([]byte, StreamChunk)); err != nil {
+	if _, err := w.Write(make([]byte, StreamChunkSize)); err != nil {
 		t.Fatal(err)
 	}
 	w.(*streamWriter).flush(false)
@@ -171,7 +171,7 @@ func TestStreamsHaveOneForm(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := io.ReadAll(r); len(got) != StreamChunk || !errors.Is(err, ErrOpen) {
+	if got, err := io.ReadAll(r); len(got) != StreamChunkSize || !errors.Is(err, ErrDecrypt) {
 		t.Errorf("%d bytes, %v", len(got), err)
 	}
 }

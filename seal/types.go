@@ -12,15 +12,15 @@ type Purpose string
 
 // Purposes that every keyring has.
 const (
-	Data      Purpose = "data"       // values of secrets, bodies of policies
-	Path      Purpose = "path"       // names, and the tokens that stand for them
-	Archive   Purpose = "archive"    // snapshots and log segments in buckets
-	Cipher    Purpose = "cipher"     // records of the cipher API
-	AuditPath Purpose = "audit-path" // hashed and encrypted paths in audit records
-	TokenMAC  Purpose = "token-mac"  // request fingerprints
+	PurposeData      Purpose = "data"       // values of secrets, bodies of policies
+	PurposePath      Purpose = "path"       // names, and the tokens that stand for them
+	PurposeArchive   Purpose = "archive"    // snapshots and log segments in buckets
+	PurposeCipher    Purpose = "cipher"     // records of the cipher API
+	PurposeAuditPath Purpose = "audit-path" // hashed and encrypted paths in audit records
+	PurposeTokenMAC  Purpose = "token-mac"  // request fingerprints
 )
 
-var purposes = []Purpose{Archive, AuditPath, Cipher, Data, Path, TokenMAC} // in sorted order
+var purposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCipher, PurposeData, PurposePath, PurposeTokenMAC} // in sorted order
 
 // ClusterRef identifies a cluster. The id never changes; a restore raises the incarnation.
 type ClusterRef struct {
@@ -46,24 +46,24 @@ type ShareSet struct {
 	Keepers      []string   // names of the Keepers of shares 1 … n; "" if none is assigned
 }
 
-// Validate checks the form of the set. Its error wraps ErrShareSet.
+// Validate checks the form of the set. Its error wraps ErrInvalidShareSet.
 func (s *ShareSet) Validate() error {
 	switch {
 	case s.ID == [16]byte{}:
-		return fmt.Errorf("%w: it has no id", ErrShareSet)
+		return fmt.Errorf("%w: it has no id", ErrInvalidShareSet)
 	case s.Shares < 1 || s.Shares > MaxShares:
-		return fmt.Errorf("%w: %d shares; possible are 1 to %d", ErrShareSet, s.Shares, MaxShares)
+		return fmt.Errorf("%w: %d shares; possible are 1 to %d", ErrInvalidShareSet, s.Shares, MaxShares)
 	case s.Threshold < 1 || s.Threshold > s.Shares:
-		return fmt.Errorf("%w: a threshold of %d with %d shares", ErrShareSet, s.Threshold, s.Shares)
+		return fmt.Errorf("%w: a threshold of %d with %d shares", ErrInvalidShareSet, s.Threshold, s.Shares)
 	case len(s.Fingerprints) != s.Shares:
-		return fmt.Errorf("%w: %d fingerprints for %d shares", ErrShareSet, len(s.Fingerprints), s.Shares)
+		return fmt.Errorf("%w: %d fingerprints for %d shares", ErrInvalidShareSet, len(s.Fingerprints), s.Shares)
 	case len(s.Keepers) != s.Shares:
-		return fmt.Errorf("%w: %d Keepers for %d shares", ErrShareSet, len(s.Keepers), s.Shares)
+		return fmt.Errorf("%w: %d Keepers for %d shares", ErrInvalidShareSet, len(s.Keepers), s.Shares)
 	}
 	seen := make(map[string]bool, len(s.Keepers))
 	for _, name := range s.Keepers {
 		if name != "" && seen[name] {
-			return fmt.Errorf("%w: Keeper %q has two shares", ErrShareSet, name)
+			return fmt.Errorf("%w: Keeper %q has two shares", ErrInvalidShareSet, name)
 		}
 		seen[name] = true
 	}
@@ -103,13 +103,13 @@ type EpochStatus string
 
 // The statuses, in the order of a key's life.
 const (
-	Current  EpochStatus = "current"  // encrypts and decrypts
-	Retired  EpochStatus = "retired"  // decrypts
-	Archived EpochStatus = "archived" // stays in the encrypted keyring, for older archives only
+	EpochCurrent  EpochStatus = "current"  // encrypts and decrypts
+	EpochRetired  EpochStatus = "retired"  // decrypts
+	EpochArchived EpochStatus = "archived" // stays in the encrypted keyring, for older archives only
 )
 
-// Commitment is the data that turns a pending share set into the committed one.
-type Commitment struct {
+// ShareSetCommit is the data that turns a pending share set into the committed one.
+type ShareSetCommit struct {
 	Set         [16]byte
 	Incarnation uint64 // incarnation that shares and keyring were made for; 0 if it stays
 	Keyring     []byte // encrypted under the root key of the set
@@ -130,19 +130,19 @@ type Ledger interface {
 	Begin(ctx context.Context, set ShareSet, supersedes [16]byte, generation uint64) error
 	// Commit makes the pending set the committed one, together with the keyring under its root key.
 	// It fails with ErrSuperseded if that set is not pending.
-	Commit(ctx context.Context, c Commitment, generation uint64) error
+	Commit(ctx context.Context, c ShareSetCommit, generation uint64) error
 	// Abandon drops the pending set, so that it can never be committed. It fails with ErrSuperseded
 	// if setID is not pending.
 	Abandon(ctx context.Context, setID [16]byte) error
 	// Replace replaces the keyring was by keyring, which is encrypted under the root key of the
-	// committed set setID. It fails with ErrPending while a set is pending. It fails with
+	// committed set setID. It fails with ErrShareSetPending while a set is pending. It fails with
 	// ErrSuperseded if setID is not committed or was is not the current keyring. So a caller that
 	// commits a set for an existing keyring must read that keyring after Begin.
 	Replace(ctx context.Context, setID [16]byte, was, keyring []byte, epochs []Epoch, generation uint64) error
 }
 
-// Slot identifies one share.
-type Slot struct {
+// ShareRef identifies one share.
+type ShareRef struct {
 	Cluster ClusterRef
 	Set     [16]byte
 	Index   int // 1 … n
@@ -155,22 +155,22 @@ type Keeper interface {
 	// Name returns the Keeper's stable name, as in ShareSet.Keepers.
 	Name() string
 	// Place stores a share as pending. If the Keeper already has a share of the set, current or
-	// pending, Place replaces it. Errors: ErrForeignSet (the Keeper serves another cluster),
-	// ErrStale (it knows a higher incarnation), ErrNotMember (it does not know this process as a
+	// pending, Place replaces it. Errors: ErrOtherCluster (the Keeper serves another cluster),
+	// ErrStaleRequest (it knows a higher incarnation), ErrNotMember (it does not know this process as a
 	// member of the cluster, and has another share).
-	Place(ctx context.Context, slot Slot, share []byte) error
+	Place(ctx context.Context, slot ShareRef, share []byte) error
 	// Fetch returns the share of exactly this slot, current or pending.
-	// Errors: ErrNoShare, ErrOtherSet, ErrForeignSet, ErrStale, ErrNotMember.
-	Fetch(ctx context.Context, slot Slot) ([]byte, error)
-	// Settle makes the set current and drops the previous current one. It may be repeated. asOf is
+	// Errors: ErrNoShare, ErrOtherShareSet, ErrOtherCluster, ErrStaleRequest, ErrNotMember.
+	Fetch(ctx context.Context, slot ShareRef) ([]byte, error)
+	// Activate makes the set current and drops the previous current one. It may be repeated. asOf is
 	// the Index of a state in which the set is committed. A Keeper that was settled with a newer
-	// state refuses with ErrStale. Errors: as Fetch.
-	Settle(ctx context.Context, cluster ClusterRef, set [16]byte, asOf uint64) error
+	// state refuses with ErrStaleRequest. Errors: as Fetch.
+	Activate(ctx context.Context, cluster ClusterRef, set [16]byte, asOf uint64) error
 	// Prove answers a challenge with the share of exactly this slot, current or pending, without
 	// revealing the share. See Proof. Errors: as Fetch.
-	Prove(ctx context.Context, slot Slot, nonce [32]byte) (proof [32]byte, err error)
-	// Holds lists the slots of the Keeper's shares, without the shares.
-	Holds(ctx context.Context) ([]Slot, error)
+	Prove(ctx context.Context, slot ShareRef, nonce [32]byte) (proof [32]byte, err error)
+	// ListShares lists the slots of the Keeper's shares, without the shares.
+	ListShares(ctx context.Context) ([]ShareRef, error)
 }
 
 // Health is the result of asking a Keeper for its share.
@@ -178,15 +178,15 @@ type Health string
 
 // Possible results.
 const (
-	Good        Health = "good"        // has the right share, proven or fetched
-	Held        Health = "held"        // says that it holds its share; not verified
-	Empty       Health = "empty"       // restarted, or never had a share
-	Wrong       Health = "wrong"       // has a share that does not match the fingerprint
-	Stale       Health = "stale"       // holds another set, or another incarnation, of this cluster
-	Foreign     Health = "foreign"     // serves another cluster, or is not in the share set
-	Refusing    Health = "refusing"    // does not know this peer as a member of the cluster
-	Unreachable Health = "unreachable" // did not answer in time, or could not be reached
-	Unknown     Health = "unknown"     // was not waited for, because enough others had answered
+	HealthGood        Health = "good"        // has the right share, proven or fetched
+	HealthUnverified  Health = "held"        // says that it holds its share; not verified
+	HealthEmpty       Health = "empty"       // restarted, or never had a share
+	HealthWrongShare  Health = "wrong"       // has a share that does not match the fingerprint
+	HealthStale       Health = "stale"       // holds another set, or another incarnation, of this cluster
+	HealthForeign     Health = "foreign"     // serves another cluster, or is not in the share set
+	HealthRefusing    Health = "refusing"    // does not know this peer as a member of the cluster
+	HealthUnreachable Health = "unreachable" // did not answer in time, or could not be reached
+	HealthUnknown     Health = "unknown"     // was not waited for, because enough others had answered
 )
 
 // KeeperReport is the result of asking one Keeper. It holds no secret.

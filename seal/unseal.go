@@ -14,8 +14,8 @@ import (
 // costs only its own share, and the reports name it.
 //
 // If the keys in use are already of the state's share set, Unseal asks no Keeper and returns no
-// reports. Follow handles changes of the keyring. Errors: ErrNotInitialised, ErrOperatorSealed,
-// *NotEnoughError, ErrRoot, ErrKeyring, ErrSealed if Lock was called in the meantime, and
+// reports. Follow handles changes of the keyring. Errors: ErrNotInitialized, ErrOperatorSealed,
+// *NotEnoughSharesError, ErrRootKeyMismatch, ErrKeyringDecrypt, ErrSealed if Lock was called in the meantime, and
 // ErrStaleState if this process got the root key of another set in the meantime.
 func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
 	return s.UnsealCurrent(ctx, func(context.Context) (State, error) { return st, nil }, keepers)
@@ -24,19 +24,19 @@ func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 // UnsealCurrent is Unseal for a state that can change. current returns the state, or an error if
 // this process may have no keys. A call of Lock while current runs also makes the unsealing fail.
 func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) (State, error), keepers []Keeper) ([]KeeperReport, error) {
-	ticket := s.ticket()
+	ticket := s.lockGeneration()
 	began, _ := s.ShareSetInUse()
 	st, err := current(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if err := unsealable(st); err != nil {
+	if err := checkUnsealable(st); err != nil {
 		return nil, err
 	}
-	if s.serves(st) {
+	if s.hasKeysFor(st) {
 		return nil, nil
 	}
-	points, reports := s.collect(ctx, st, keepers)
+	points, reports := s.collectShares(ctx, st, keepers)
 	defer func() {
 		for _, p := range points {
 			locked.Wipe(p.share)
@@ -46,30 +46,30 @@ func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) 
 		if err := ctx.Err(); err != nil {
 			return reports, fmt.Errorf("seal: gave up unsealing: %w", err)
 		}
-		return reports, &NotEnoughError{Good: len(points), Needed: st.Committed.Threshold, Reports: reports}
+		return reports, &NotEnoughSharesError{Good: len(points), Needed: st.Committed.Threshold, Reports: reports}
 	}
 	return reports, s.unseal(st, points[:st.Committed.Threshold], ticket, began)
 }
 
-func unsealable(st State) error {
+func checkUnsealable(st State) error {
 	switch {
 	case st.Committed == nil:
-		return ErrNotInitialised
+		return ErrNotInitialized
 	case st.Sealed:
 		return ErrOperatorSealed
 	}
 	return st.Committed.Validate()
 }
 
-// Follow starts to use the state's keyring, which it opens with the root key in memory. It sends no
+// ReloadKeyring starts to use the state's keyring, which it opens with the root key in memory. It sends no
 // requests, so the state machine may call it while it applies an entry. Then no view needs a key
-// that is not in use yet. While sealed, Follow does nothing. Only one call may run at a time, and
+// that is not in use yet. While sealed, ReloadKeyring does nothing. Only one call may run at a time, and
 // no state may be older than the previous one.
 //
-// ErrKeyring and ErrStaleState mean that these keys cannot serve the state: the caller must call
+// ErrKeyringDecrypt and ErrStaleState mean that these keys cannot serve the state: the caller must call
 // Lock. ErrSealed means that Lock was called in the meantime.
-func (s *Seal) Follow(st State) error {
-	ticket := s.ticket()
+func (s *Seal) ReloadKeyring(st State) error {
+	ticket := s.lockGeneration()
 	k, err := s.acquire()
 	if err != nil {
 		return nil
@@ -79,7 +79,7 @@ func (s *Seal) Follow(st State) error {
 	// Nil: this process initialised the cluster, and has not applied the commit yet.
 	case st.Committed == nil:
 		return nil
-	case k.upToDate(st):
+	case k.isUpToDate(st):
 		k.generation.Store(st.Generation)
 		return nil
 	case k.belongsTo(st):
@@ -88,16 +88,16 @@ func (s *Seal) Follow(st State) error {
 	default:
 		return ErrStaleState
 	}
-	fresh, err := newKeys(k.copyRoot(), st, s.cfg.encryptCap)
+	fresh, err := newKeySet(k.copyRoot(), st, s.cfg.maxEncryptions)
 	if err != nil {
 		return err
 	}
 	return s.install(fresh, ticket)
 }
 
-// serves reports whether the keys in use are of the state's share set. Follow keeps their keyring
+// hasKeysFor reports whether the keys in use are of the state's share set. Follow keeps their keyring
 // up to date.
-func (s *Seal) serves(st State) bool {
+func (s *Seal) hasKeysFor(st State) bool {
 	k, err := s.acquire()
 	if err != nil {
 		return false
@@ -109,20 +109,20 @@ func (s *Seal) serves(st State) bool {
 // unseal recovers the root key from a threshold of verified points, and starts to use its keys.
 // began is the share set that was in use when the unsealing began. The root key of any other set
 // came since, may be newer, and stays.
-func (s *Seal) unseal(st State, points []point, ticket uint64, began [16]byte) error {
-	root, err := join(points)
+func (s *Seal) unseal(st State, points []indexedShare, ticket uint64, began [16]byte) error {
+	root, err := combineShares(points)
 	if err != nil {
 		return err
 	}
-	if !st.Committed.madeFrom(root.Bytes()) {
+	if !st.Committed.matchesRootKey(root.Bytes()) {
 		root.Destroy()
-		return ErrRoot
+		return ErrRootKeyMismatch
 	}
-	k, err := newKeys(root, st, s.cfg.encryptCap)
+	k, err := newKeySet(root, st, s.cfg.maxEncryptions)
 	if err != nil {
 		return err
 	}
-	mayReplace := func(inUse *keys) bool { return inUse.set.ID == began || inUse.belongsTo(st) }
+	mayReplace := func(inUse *keySet) bool { return inUse.set.ID == began || inUse.belongsTo(st) }
 	if err := s.installIf(k, ticket, mayReplace); err != nil {
 		return err
 	}
@@ -130,36 +130,36 @@ func (s *Seal) unseal(st State, points []point, ticket uint64, began [16]byte) e
 	return nil
 }
 
-// asked is a share of the set and the Keeper that should have it.
-type asked struct {
+// shareHolder is a share of the set and the Keeper that should have it.
+type shareHolder struct {
 	index  int
 	name   string
 	keeper Keeper // nil: not among those configured
 }
 
-// assign matches the set's shares with the Keepers by name. It reports the Keepers that have no
+// matchKeepers matches the set's shares with the Keepers by name. It reports the Keepers that have no
 // share.
-func assign(set *ShareSet, keepers []Keeper) (shares []asked, strangers []KeeperReport) {
+func matchKeepers(set *ShareSet, keepers []Keeper) (shares []shareHolder, strangers []KeeperReport) {
 	byName := make(map[string]Keeper, len(keepers))
 	for _, k := range keepers {
 		byName[k.Name()] = k
 		if !slices.Contains(set.Keepers, k.Name()) {
-			strangers = append(strangers, KeeperReport{Name: k.Name(), Health: Foreign, Detail: "no share of the committed set is assigned to it"})
+			strangers = append(strangers, KeeperReport{Name: k.Name(), Health: HealthForeign, Detail: "no share of the committed set is assigned to it"})
 		}
 	}
 	for i, name := range set.Keepers {
 		if name != "" {
-			shares = append(shares, asked{i + 1, name, byName[name]})
+			shares = append(shares, shareHolder{i + 1, name, byName[name]})
 		}
 	}
 	return shares, strangers
 }
 
-// collect asks all Keepers at once and returns as soon as it has a threshold of good shares.
-func (s *Seal) collect(ctx context.Context, st State, keepers []Keeper) ([]point, []KeeperReport) {
+// collectShares asks all Keepers at once and returns as soon as it has a threshold of good shares.
+func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([]indexedShare, []KeeperReport) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.KeeperTimeout)
 	defer cancel()
-	shares, strangers := assign(st.Committed, keepers)
+	shares, strangers := matchKeepers(st.Committed, keepers)
 	type answer struct {
 		at     int
 		share  []byte
@@ -168,19 +168,19 @@ func (s *Seal) collect(ctx context.Context, st State, keepers []Keeper) ([]point
 	answers := make(chan answer, len(shares)) // buffered, so that a late answer never blocks
 	reports := make([]KeeperReport, len(shares))
 	for i, a := range shares {
-		reports[i] = KeeperReport{Name: a.name, Index: a.index, Health: Unknown, Detail: "enough others answered first"}
+		reports[i] = KeeperReport{Name: a.name, Index: a.index, Health: HealthUnknown, Detail: "enough others answered first"}
 		go func() {
-			share, report := fetch(ctx, st, a)
+			share, report := fetchShare(ctx, st, a)
 			answers <- answer{i, share, report}
 		}()
 	}
-	var points []point
+	var points []indexedShare
 	waiting := len(shares)
 	take := func(a answer) {
 		waiting--
 		reports[a.at] = a.report
-		if a.report.Health == Good {
-			points = append(points, point{a.report.Index, a.share})
+		if a.report.Health == HealthGood {
+			points = append(points, indexedShare{a.report.Index, a.share})
 		}
 	}
 	for waiting > 0 && len(points) < st.Committed.Threshold {
@@ -191,8 +191,8 @@ func (s *Seal) collect(ctx context.Context, st State, keepers []Keeper) ([]point
 		case <-ctx.Done():
 		}
 		for i := range reports {
-			if reports[i].Health == Unknown {
-				reports[i].Health, reports[i].Detail = Unreachable, "it did not answer in time"
+			if reports[i].Health == HealthUnknown {
+				reports[i].Health, reports[i].Detail = HealthUnreachable, "it did not answer in time"
 			}
 		}
 		break
@@ -212,43 +212,43 @@ func (s *Seal) collect(ctx context.Context, st State, keepers []Keeper) ([]point
 		}
 	}(waiting)
 	for _, r := range reports {
-		if r.Health != Good && r.Health != Unknown {
+		if r.Health != HealthGood && r.Health != HealthUnknown {
 			s.log.Warn("a Keeper is of no use for unsealing", "keeper", r.Name, "health", string(r.Health), "detail", r.Detail)
 		}
 	}
 	return points, append(reports, strangers...)
 }
 
-// fetch asks one Keeper for its share, and accepts it only if it matches the fingerprint.
-func fetch(ctx context.Context, st State, a asked) ([]byte, KeeperReport) {
+// fetchShare asks one Keeper for its share, and accepts it only if it matches the fingerprint.
+func fetchShare(ctx context.Context, st State, a shareHolder) ([]byte, KeeperReport) {
 	if a.keeper == nil {
-		return nil, withoutAddress(a)
+		return nil, noAddressReport(a)
 	}
-	share, err := a.keeper.Fetch(ctx, Slot{st.Cluster, st.Committed.ID, a.index})
+	share, err := a.keeper.Fetch(ctx, ShareRef{st.Cluster, st.Committed.ID, a.index})
 	if err != nil {
-		return nil, failure(a.name, a.index, err)
+		return nil, failureReport(a.name, a.index, err)
 	}
-	if !st.Committed.fits(a.index, share) {
+	if !st.Committed.matchesShare(a.index, share) {
 		locked.Wipe(share)
-		return nil, KeeperReport{Name: a.name, Index: a.index, Health: Wrong, Detail: "its share does not fit the fingerprint in the replicated state"}
+		return nil, KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "its share does not fit the fingerprint in the replicated state"}
 	}
-	return share, KeeperReport{Name: a.name, Index: a.index, Health: Good}
+	return share, KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
 }
 
-// failure turns the error of a Keeper into a report. A Keeper that refuses because it is asked too
+// failureReport turns the error of a Keeper into a report. A Keeper that refuses because it is asked too
 // often counts as unreachable. It may be good, and must not get its share again as if it were
 // empty.
-func failure(name string, index int, err error) KeeperReport {
-	r := KeeperReport{Name: name, Index: index, Health: Unreachable, Detail: err.Error()}
+func failureReport(name string, index int, err error) KeeperReport {
+	r := KeeperReport{Name: name, Index: index, Health: HealthUnreachable, Detail: err.Error()}
 	switch {
 	case errors.Is(err, ErrNoShare):
-		r.Health = Empty
-	case errors.Is(err, ErrOtherSet), errors.Is(err, ErrStale):
-		r.Health = Stale
-	case errors.Is(err, ErrForeignSet):
-		r.Health = Foreign
+		r.Health = HealthEmpty
+	case errors.Is(err, ErrOtherShareSet), errors.Is(err, ErrStaleRequest):
+		r.Health = HealthStale
+	case errors.Is(err, ErrOtherCluster):
+		r.Health = HealthForeign
 	case errors.Is(err, ErrNotMember):
-		r.Health = Refusing
+		r.Health = HealthRefusing
 	case errors.Is(err, context.DeadlineExceeded):
 		r.Detail = "it did not answer in time"
 	}

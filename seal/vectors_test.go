@@ -26,7 +26,7 @@ const golden = "testdata/format-1.golden"
 
 type vector map[string]string
 
-var failures = map[string]error{"ok": nil, "ErrOpen": ErrOpen, "ErrKeyring": ErrKeyring}
+var failures = map[string]error{"ok": nil, "ErrOpen": ErrDecrypt, "ErrKeyring": ErrKeyringDecrypt}
 
 func unhex(t testing.TB, s string) []byte {
 	t.Helper()
@@ -53,10 +53,10 @@ func (v vector) cluster(t testing.TB) ClusterRef {
 // unsealed returns a Seal with the vector's root key and keyring.
 func (v vector) unsealed(t testing.TB) (*Seal, error) {
 	t.Helper()
-	root := locked.Take(unhex(t, v["root"]))
+	root := locked.Move(unhex(t, v["root"]))
 	st := State{Cluster: v.cluster(t), Keyring: unhex(t, v["keyring"]),
 		Committed: &ShareSet{ID: [16]byte(unhex(t, v["set"])), Shares: 1, Threshold: 1, Fingerprints: make([][32]byte, 1), Keepers: []string{"k"}}}
-	k, err := newKeys(root, st, maxEncryptions)
+	k, err := newKeySet(root, st, maxEncryptions)
 	if err != nil {
 		return nil, err
 	}
@@ -74,11 +74,11 @@ func (v vector) check(t *testing.T) {
 	switch v["vector"] {
 	case "shares":
 		set := [16]byte(unhex(t, v["set"]))
-		shares, err := split(unhex(t, v["root"]), set, int(v.num(t, "n")), int(v.num(t, "t")))
+		shares, err := splitRootKey(unhex(t, v["root"]), set, int(v.num(t, "n")), int(v.num(t, "t")))
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer destroy(shares)
+		defer destroyAll(shares)
 		for i, s := range shares {
 			f := fingerprint(set, i+1, s.Bytes())
 			if got := hex.EncodeToString(s.Bytes()); got != v[fmt.Sprintf("share-%d", i+1)] {
@@ -90,7 +90,7 @@ func (v vector) check(t *testing.T) {
 		}
 		return
 	case "proof":
-		slot := Slot{v.cluster(t), [16]byte(unhex(t, v["set"])), int(v.num(t, "index"))}
+		slot := ShareRef{v.cluster(t), [16]byte(unhex(t, v["set"])), int(v.num(t, "index"))}
 		proof := Proof(unhex(t, v["share"]), slot, v["keeper"], [32]byte(unhex(t, v["nonce"])))
 		if got := hex.EncodeToString(proof[:]); got != v["proof"] {
 			t.Errorf("the proof is %s", got)
@@ -119,7 +119,7 @@ func (v vector) check(t *testing.T) {
 			t.Errorf("got %q, %v", got, err)
 		}
 	case "wire":
-		got, err := s.DecryptWire(unhex(t, v["nonce"]), unhex(t, v["ciphertext"]))
+		got, err := s.DecryptDetached(unhex(t, v["nonce"]), unhex(t, v["ciphertext"]))
 		if !errors.Is(err, want) || string(got) != v["plain"] {
 			t.Errorf("got %q, %v", got, err)
 		}
@@ -210,7 +210,7 @@ func writeVectors(t *testing.T) {
 	for _, c := range [][2]int{{1, 1}, {3, 2}, {5, 5}} {
 		pairs := []string{"vector", "shares", "about", fmt.Sprintf("%d of %d", c[1], c[0]), "expect", "ok",
 			"root", h(root), "set", h(set[:]), "n", strconv.Itoa(c[0]), "t", strconv.Itoa(c[1])}
-		shares, err := split(root, set, c[0], c[1])
+		shares, err := splitRootKey(root, set, c[0], c[1])
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -222,7 +222,7 @@ func writeVectors(t *testing.T) {
 	}
 
 	share, asked := bytes.Repeat([]byte{0x33}, 32), bytes.Repeat([]byte{0x44}, 32)
-	for _, c := range []Slot{{cluster, set, 1}, {cluster, set, 255}, {ClusterRef{cluster.ID, 4}, set, 1}} {
+	for _, c := range []ShareRef{{cluster, set, 1}, {cluster, set, 255}, {ClusterRef{cluster.ID, 4}, set, 1}} {
 		proof := Proof(share, c, "keeper-1", [32]byte(asked))
 		emit("vector", "proof", "about", fmt.Sprintf("of share %d in incarnation %d", c.Index, c.Cluster.Incarnation), "expect", "ok", "share", h(share), "nonce", h(asked),
 			"cluster", h(c.Cluster.ID[:]), "incarnation", strconv.FormatUint(c.Cluster.Incarnation, 10), "set", h(c.Set[:]), "index", strconv.Itoa(c.Index),
@@ -301,23 +301,23 @@ func writeVectors(t *testing.T) {
 		}
 		with(pairs...)
 	}
-	blob, err := s.Encrypt(Data, a, []byte("attack at dawn"))
+	blob, err := s.Encrypt(PurposeData, a, []byte("attack at dawn"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	record("opens", "ok", Data, a, "attack at dawn", blob)
-	record("another purpose", "ErrOpen", Path, a, "", blob)
-	record("another kind", "ErrOpen", Data, AAD{"policy", a.Token, 9}, "", blob)
-	record("another token", "ErrOpen", Data, AAD{a.Kind, []byte{1, 2, 4}, 9}, "", blob)
-	record("another version", "ErrOpen", Data, AAD{a.Kind, a.Token, 8}, "", blob)
-	record("an unknown format", "ErrOpen", Data, a, "", append([]byte{2}, blob[1:]...))
-	record("an unknown epoch", "ErrOpen", Data, a, "", alter(blob, 4))
-	record("another process", "ErrOpen", Data, a, "", alter(blob, 20))
-	record("another nonce", "ErrOpen", Data, a, "", alter(blob, 30))
-	record("an altered tag", "ErrOpen", Data, a, "", alter(blob, len(blob)-1))
-	record("cut", "ErrOpen", Data, a, "", blob[:40])
+	record("opens", "ok", PurposeData, a, "attack at dawn", blob)
+	record("another purpose", "ErrOpen", PurposePath, a, "", blob)
+	record("another kind", "ErrOpen", PurposeData, AAD{"policy", a.Token, 9}, "", blob)
+	record("another token", "ErrOpen", PurposeData, AAD{a.Kind, []byte{1, 2, 4}, 9}, "", blob)
+	record("another version", "ErrOpen", PurposeData, AAD{a.Kind, a.Token, 8}, "", blob)
+	record("an unknown format", "ErrOpen", PurposeData, a, "", append([]byte{2}, blob[1:]...))
+	record("an unknown epoch", "ErrOpen", PurposeData, a, "", alter(blob, 4))
+	record("another process", "ErrOpen", PurposeData, a, "", alter(blob, 20))
+	record("another nonce", "ErrOpen", PurposeData, a, "", alter(blob, 30))
+	record("an altered tag", "ErrOpen", PurposeData, a, "", alter(blob, len(blob)-1))
+	record("cut", "ErrOpen", PurposeData, a, "", blob[:40])
 
-	nonce, ct, err := s.EncryptWire([]byte("hello"))
+	nonce, ct, err := s.EncryptDetached([]byte("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -24,7 +24,7 @@ func TestSharesAreWipedAfterUnsealing(t *testing.T) {
 		}
 		k.mu.Unlock()
 	}
-	watch := locked.NewWatch(shares...)
+	watch := locked.NewWipeCounter(shares...)
 	defer watch.Stop()
 	wiped := func(what string, want int64) {
 		t.Helper()
@@ -59,12 +59,12 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		wiped [3]int64 // root key, keyring, share
 		do    func(*world) error
 	}{
-		"rotate":    {[3]int64{0, 7, 0}, func(w *world) error { return w.first.Rotate(ctx, w.ledger, seal.Rotatable) }},
+		"rotate":    {[3]int64{0, 7, 0}, func(w *world) error { return w.first.Rotate(ctx, w.ledger, seal.RotatablePurposes) }},
 		"list keys": {[3]int64{0, 3, 0}, func(w *world) error { _, err := w.first.Epochs(w.now()); return err }},
-		"reinstate": {[3]int64{0, 7, 0}, func(w *world) error { _, _, err := w.first.Reinstate(w.now()); return err }},
+		"reinstate": {[3]int64{0, 7, 0}, func(w *world) error { _, _, err := w.first.ReactivateArchivedKeys(w.now()); return err }},
 		"rekey":     {[3]int64{0, 7, 0}, func(w *world) error { return w.first.Rekey(ctx, w.ledger, rekeying(1, w.keepers, 3, 2)) }},
 		"lock":      {[3]int64{1, 1, 0}, func(w *world) error { w.first.Lock(); return nil }},
-		"recovery":  {[3]int64{0, 0, 2}, func(w *world) error { _, err := w.first.Recovery(w.now()); return err }},
+		"recovery":  {[3]int64{0, 0, 2}, func(w *world) error { _, err := w.first.RecoveryShares(w.now()); return err }},
 		"refill": {[3]int64{0, 0, 4}, func(w *world) error {
 			w.keepers[0].restart()
 			_, err := w.first.Refill(ctx, w.now(), w.all())
@@ -82,8 +82,8 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 		for i := range wiped {
 			w := newWorld(t, 3, 2)
 			root, path := w.first.RootAndPathKey()
-			share := w.keepers[0].shares[seal.Slot{Cluster: w.now().Cluster, Set: w.now().Committed.ID, Index: 1}]
-			watch := locked.NewWatch([][]byte{root, path, share[8:]}[i]) // a corrupt Keeper alters byte 7
+			share := w.keepers[0].shares[seal.ShareRef{Cluster: w.now().Cluster, Set: w.now().Committed.ID, Index: 1}]
+			watch := locked.NewWipeCounter([][]byte{root, path, share[8:]}[i]) // a corrupt Keeper alters byte 7
 			if err := c.do(w); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
@@ -100,9 +100,9 @@ func TestOperationsWipeTheirCopies(t *testing.T) {
 func TestDerivedKeysAreWiped(t *testing.T) {
 	w := newWorld(t, 2, 2)
 	st, stream := w.now(), sealStream(t, w.first, nil)
-	record, err := w.first.Encrypt(seal.Data, aSecret, nil)
+	record, err := w.first.Encrypt(seal.PurposeData, aSecret, nil)
 	noError(t, err)
-	shares, err := w.first.Recovery(st)
+	shares, err := w.first.RecoveryShares(st)
 	noError(t, err)
 	keys := map[string][]byte{}
 	seal.Needles(t, st, map[int][]byte{1: shares[0].Bytes[:], 2: shares[1].Bytes[:]}, [][16]byte{seal.Process(record)}, [][]byte{stream},
@@ -112,11 +112,11 @@ func TestDerivedKeysAreWiped(t *testing.T) {
 		"path epoch 0 MAC key": 2, "data epoch 0 record key of process 0": 1,
 	} {
 		s, c := seal.New(seal.Config{Logger: quiet}), w.collected(t)
-		watch := locked.NewWatch(keys[name])
+		watch := locked.NewWipeCounter(keys[name])
 		noError(t, s.UnsealWith(st, c))
-		noError(t, second(s.Decrypt(seal.Data, aSecret, record)))
+		noError(t, second(s.Decrypt(seal.PurposeData, aSecret, record)))
 		noError(t, second(openStream(s, stream)))
-		inspect(t, s, w, seal.Good)
+		inspect(t, s, w, seal.HealthGood)
 		s.Lock()
 		if got := watch.Wiped(); got != want {
 			t.Errorf("%s: %d copies were wiped, want %d", name, got, want)
@@ -132,12 +132,12 @@ func TestFailedUnsealingWipesTheRootKey(t *testing.T) {
 	forged := withSet(w.now(), func(s *seal.ShareSet) { s.Fingerprints[2][0]++ })
 	locking := func(context.Context) (seal.State, error) { s.Lock(); return w.now(), nil }
 	root, _ := w.first.RootAndPathKey()
-	watch := locked.NewWatch(root)
+	watch := locked.NewWipeCounter(root)
 	defer watch.Stop()
 	for want, unseal := range map[error]func() error{
-		seal.ErrKeyring: func() error { return s.UnsealWith(damaged, c) },
-		seal.ErrRoot:    func() error { return s.UnsealWith(forged, c) },
-		seal.ErrSealed:  func() error { _, err := s.UnsealCurrent(t.Context(), locking, w.all()); return err },
+		seal.ErrKeyringDecrypt:  func() error { return s.UnsealWith(damaged, c) },
+		seal.ErrRootKeyMismatch: func() error { return s.UnsealWith(forged, c) },
+		seal.ErrSealed:          func() error { _, err := s.UnsealCurrent(t.Context(), locking, w.all()); return err },
 	} {
 		if err, wiped := unseal(), watch.Wiped(); !errors.Is(err, want) || wiped != 2 {
 			t.Errorf("%v, want %v; %d of 2 copies were wiped", err, want, wiped)
@@ -150,17 +150,19 @@ func TestFailedProposalsAreWiped(t *testing.T) {
 	w, l := newWorld(t, 1, 1), newLedger()
 	l.beforeCommit = func() error { return errCrash }
 	w.beforeCommit = l.beforeCommit
-	for name, propose := range map[string]func(seal.Split) error{
-		"initialise": func(s seal.Split) error { return w.first.Initialise(t.Context(), l, s) },
-		"rekey":      func(s seal.Split) error { return w.first.Rekey(t.Context(), w.ledger, seal.Rekeying{Split: s}) },
+	for name, propose := range map[string]func(seal.SplitOptions) error{
+		"initialise": func(s seal.SplitOptions) error { return w.first.Initialize(t.Context(), l, s) },
+		"rekey": func(s seal.SplitOptions) error {
+			return w.first.Rekey(t.Context(), w.ledger, seal.RekeyOptions{SplitOptions: s})
+		},
 	} {
 		for step, f := range map[string]faults{"proof": {fetchErr: errCrash}, "commit": {}} {
-			var watch *locked.Watch
+			var watch *locked.WipeCounter
 			k := newKeepers(1)[0]
 			k.fault(f)
-			err := propose(seal.Split{Shares: 1, Threshold: 1, Keepers: []seal.Keeper{overtaking{k, func() {
+			err := propose(seal.SplitOptions{Shares: 1, Threshold: 1, Keepers: []seal.Keeper{overtaking{k, func() {
 				for _, share := range k.shares {
-					watch = locked.NewWatch(share)
+					watch = locked.NewWipeCounter(share)
 				}
 			}}}})
 			if wiped := watch.Wiped(); err == nil || wiped != 2 {
@@ -176,15 +178,15 @@ func TestPreviousKeysExpireWithoutALock(t *testing.T) {
 		w := newWorld(t, 1, 1)
 		opens := secretOf(t, w.first)
 		w.retire(t)
-		noError(t, w.first.Follow(w.now()))
+		noError(t, w.first.ReloadKeyring(w.now()))
 		root, _ := w.first.RootAndPathKey()
-		watch := locked.NewWatch(root)
+		watch := locked.NewWipeCounter(root)
 		defer watch.Stop()
 		time.Sleep(30 * time.Second)
 		noError(t, opens(w.first))
 		time.Sleep(time.Hour)
 		synctest.Wait()
-		if err, wiped := opens(w.first), watch.Wiped(); !errors.Is(err, seal.ErrOpen) || wiped != 2 {
+		if err, wiped := opens(w.first), watch.Wiped(); !errors.Is(err, seal.ErrDecrypt) || wiped != 2 {
 			t.Errorf("%v; %d of 2 previous keyrings were wiped", err, wiped)
 		}
 	})

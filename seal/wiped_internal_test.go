@@ -15,7 +15,7 @@ import (
 // Encrypting, decrypting and loading a keyring wipe each copy of a key at once. A change that adds
 // a copy must update the numbers here.
 func TestCopiesOfKeyringsAreWiped(t *testing.T) {
-	root, cluster := newRoot(), ClusterRef{ID: newID(), Incarnation: 1}
+	root, cluster := newRootKey(), ClusterRef{ID: newID(), Incarnation: 1}
 	secret, set := bytes.Clone(root.Bytes()), newID()
 	ring := newKeyring(time.Now())
 	var keys [][]byte
@@ -24,7 +24,7 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 			keys = append(keys, bytes.Clone(e.GetKey()))
 		}
 	}
-	watch := locked.NewWatch(keys...)
+	watch := locked.NewWipeCounter(keys...)
 	defer watch.Stop()
 	wiped := func(what string, want int) {
 		t.Helper()
@@ -41,7 +41,7 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 		t.Fatal(err)
 	}
 	wiped("open", 2)
-	k, err := newKeys(root, State{Cluster: cluster, Keyring: sealed, Committed: &ShareSet{ID: set}}, maxEncryptions)
+	k, err := newKeySet(root, State{Cluster: cluster, Keyring: sealed, Committed: &ShareSet{ID: set}}, maxEncryptions)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,7 +53,7 @@ func TestCopiesOfKeyringsAreWiped(t *testing.T) {
 func (s *Seal) RootAndPathKey() (root, path []byte) {
 	k := s.keys.Load()
 	for _, e := range k.epochs {
-		if e.purpose == Path {
+		if e.purpose == PurposePath {
 			path = bytes.Clone(e.key)
 		}
 	}
@@ -62,7 +62,7 @@ func (s *Seal) RootAndPathKey() (root, path []byte) {
 
 // Each refused keyring is just beyond a limit. Its keys are wiped.
 func TestKeyringsAtTheirLimits(t *testing.T) {
-	watch := locked.NewWatch(archivedKeyring().Archived[0].Epochs[0].Key)
+	watch := locked.NewWipeCounter(archivedKeyring().Archived[0].Epochs[0].Key)
 	defer watch.Stop()
 	for name, edit := range map[string]func(r *sealpb.Keyring, over int){
 		"long purpose": func(r *sealpb.Keyring, over int) { r.Archived[0].Purpose = strings.Repeat("p", 64+over) },
@@ -70,7 +70,7 @@ func TestKeyringsAtTheirLimits(t *testing.T) {
 		"set id":       func(r *sealpb.Keyring, over int) { r.InheritedFrom = make([]byte, 16+over) },
 		"epoch id":     func(r *sealpb.Keyring, over int) { r.Rings[0].Epochs[0].Id = make([]byte, 8+over) },
 	} {
-		for over, want := range []error{nil, ErrKeyring} {
+		for over, want := range []error{nil, ErrKeyringDecrypt} {
 			ring := archivedKeyring()
 			edit(ring, over)
 			plain, err := encodeKeyring(ring)

@@ -20,9 +20,9 @@ const (
 	RoleKeeper    Role = "keeper"
 )
 
-// Operates reports whether identities with this role look after the cluster. They must reach it
+// IsOperator reports whether identities with this role look after the cluster. They must reach it
 // while others overload it.
-func (r Role) Operates() bool { return r != RoleNone && r != RoleLite }
+func (r Role) IsOperator() bool { return r != RoleNone && r != RoleLite }
 
 // Caller is an authenticated identity. Its SPIFFE id comes from the verified chain of the
 // connection, and its role from the path of that id.
@@ -56,8 +56,8 @@ var rolePaths = []struct {
 	{"/spike/workload/role/lite", RoleLite, func(t TrustDomains) []string { return t.Lite }},
 }
 
-// PathOf returns the path of the SPIFFE ids that have a role. It returns "" for an unknown role.
-func PathOf(role Role) string {
+// RolePath returns the path of the SPIFFE ids that have a role. It returns "" for an unknown role.
+func RolePath(role Role) string {
 	for _, r := range rolePaths {
 		if r.role == role {
 			return r.path

@@ -10,30 +10,30 @@ import (
 type Code string
 
 // The codes. CodeUnavailable means "certainly not done: retry, or ask another peer".
-// CodeUnknown means "may or may not have been done".
+// CodeOutcomeUnknown means "may or may not have been done".
 const (
-	CodeInvalid     Code = "invalid"       // the request can never succeed in this form
-	CodeTooLarge    Code = "too_large"     // a size limit was exceeded
-	CodeDenied      Code = "denied"        // the caller may not do this
-	CodeNotFound    Code = "not_found"     // no such secret, version or policy
-	CodeConflict    Code = "conflict"      // compare-and-set failed: the version has changed
-	CodeSealed      Code = "sealed"        // this peer has no keys
-	CodeUnavailable Code = "unavailable"   // no leader, no quorum, not ready
-	CodeOverloaded  Code = "overloaded"    // refused early because of load; retry later
-	CodeUnknown     Code = "unknown"       // outcome unknown: read before writing again
-	CodeExpired     Code = "expired"       // write id too old: this attempt did nothing; earlier ones may have
-	CodeFull        Code = "full"          // the cluster's state has reached its limit
-	CodeUndecrypted Code = "not_decrypted" // the caller's ciphertext could not be decrypted
+	CodeInvalid        Code = "invalid"       // the request can never succeed in this form
+	CodeTooLarge       Code = "too_large"     // a size limit was exceeded
+	CodeDenied         Code = "denied"        // the caller may not do this
+	CodeNotFound       Code = "not_found"     // no such secret, version or policy
+	CodeConflict       Code = "conflict"      // compare-and-set failed: the version has changed
+	CodeSealed         Code = "sealed"        // this peer has no keys
+	CodeUnavailable    Code = "unavailable"   // no leader, no quorum, not ready
+	CodeOverloaded     Code = "overloaded"    // refused early because of load; retry later
+	CodeOutcomeUnknown Code = "unknown"       // outcome unknown: read before writing again
+	CodeExpired        Code = "expired"       // write id too old: this attempt did nothing; earlier ones may have
+	CodeFull           Code = "full"          // the cluster's state has reached its limit
+	CodeDecryptFailed  Code = "not_decrypted" // the caller's ciphertext could not be decrypted
 	// CodeIndexRequired: an idempotency key was sent without the index that makes retries with it safe.
 	CodeIndexRequired Code = "index_required"
 	// CodeForeignToken: the index token was not made by this cluster in its current form.
 	CodeForeignToken Code = "foreign_token"
-	// CodeForgotten: the cluster no longer keeps the changes after the index of a watch.
-	CodeForgotten Code = "forgotten"
+	// CodeCompacted: the cluster no longer keeps the changes after the index of a watch.
+	CodeCompacted Code = "forgotten"
 	CodeInternal  Code = "internal" // a defect or damaged data
 )
 
-// ReasonExpired is the reason of a CodeUnknown that no retry resolves: the cluster has
+// ReasonExpired is the reason of a CodeOutcomeUnknown that no retry resolves: the cluster has
 // forgotten the write id.
 const ReasonExpired = "write_id_expired"
 
@@ -82,9 +82,9 @@ func (e *Error) LogValue() slog.Value {
 	return slog.StringValue(e.Error() + ": " + e.Cause.Error())
 }
 
-// Reveal returns the cause of err if it has one, and otherwise err. Callers never see the
+// InternalCause returns the cause of err if it has one, and otherwise err. Callers never see the
 // cause; operators of this peer may.
-func Reveal(err error) error {
+func InternalCause(err error) error {
 	var e *Error
 	if errors.As(err, &e) && e.Cause != nil {
 		return e.Cause

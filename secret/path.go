@@ -44,7 +44,7 @@ func ParsePath(s string) (Path, error) {
 		return "", Invalid("path", "the path begins with a slash; write it without one")
 	case s[len(s)-1] == '/':
 		return "", Invalid("path", "the path ends with a slash")
-	case !Printable(s):
+	case !IsPrintable(s):
 		return "", Invalid("path", "the path holds a character that is not printable")
 	}
 	for rest := s; ; {
@@ -74,14 +74,14 @@ func ParsePrefix(s string) (string, error) {
 	return s, nil
 }
 
-// Reserved reports whether p is one of the paths that cannot hold secrets.
-func (p Path) Reserved() bool {
+// IsReserved reports whether p is one of the paths that cannot hold secrets.
+func (p Path) IsReserved() bool {
 	return strings.HasPrefix(string(p), ReservedPrefix) || string(p) == strings.TrimSuffix(ReservedPrefix, "/")
 }
 
-// Printable reports whether text is valid UTF-8 that shows as itself: no control characters, no
+// IsPrintable reports whether text is valid UTF-8 that shows as itself: no control characters, no
 // invisible ones, and no other space than " ".
-func Printable(text string) bool {
+func IsPrintable(text string) bool {
 	for _, r := range text {
 		if !unicode.IsPrint(r) {
 			return false

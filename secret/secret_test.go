@@ -48,7 +48,7 @@ func FuzzParsePath(f *testing.F) {
 func TestReserved(t *testing.T) {
 	t.Parallel()
 	for p, want := range map[secret.Path]bool{"spike/system/acl": true, "spike/system/x": true, "spike/system": true, "spike/systemx": false, "spike": false, "a/spike/system/acl": false} {
-		if p.Reserved() != want {
+		if p.IsReserved() != want {
 			t.Errorf("%q: reserved %v", p, !want)
 		}
 	}
@@ -109,7 +109,7 @@ func TestRolesHavePaths(t *testing.T) {
 		secret.RoleSuperuser: "pilot.org nexus.org", secret.RoleAdmin: "pilot.org nexus.org", secret.RoleOperator: "pilot.org nexus.org",
 		secret.RoleRecover: "pilot.org nexus.org", secret.RoleRestore: "pilot.org nexus.org", secret.RoleAuditor: "pilot.org nexus.org",
 	} {
-		path := secret.PathOf(role)
+		path := secret.RolePath(role)
 		for _, domain := range all {
 			want := secret.RoleNone
 			if slices.Contains(strings.Fields(of), domain) {
@@ -121,11 +121,11 @@ func TestRolesHavePaths(t *testing.T) {
 				}
 			}
 		}
-		if role.Operates() != (role != secret.RoleLite) {
-			t.Errorf("%q operates: %t", role, role.Operates())
+		if role.IsOperator() != (role != secret.RoleLite) {
+			t.Errorf("%q operates: %t", role, role.IsOperator())
 		}
 	}
-	if path := secret.PathOf("none"); path != "" || secret.RoleNone.Operates() {
+	if path := secret.RolePath("none"); path != "" || secret.RoleNone.IsOperator() {
 		t.Error("an unknown role has the path ", path)
 	}
 }
@@ -161,12 +161,12 @@ func TestErrors(t *testing.T) {
 	cause := errors.New("the disk is full")
 	e := &secret.Error{Code: secret.CodeUnavailable, Subject: "path", Message: "not stored", Cause: cause}
 	wrapped := fmt.Errorf("put: %w", e)
-	if e.Error() != "path: not stored" || !errors.Is(wrapped, cause) || secret.Reveal(wrapped) != cause || e.LogValue().String() != "path: not stored: the disk is full" {
-		t.Error(e, secret.Reveal(wrapped), e.LogValue())
+	if e.Error() != "path: not stored" || !errors.Is(wrapped, cause) || secret.InternalCause(wrapped) != cause || e.LogValue().String() != "path: not stored: the disk is full" {
+		t.Error(e, secret.InternalCause(wrapped), e.LogValue())
 	}
 	plain := secret.Errorf(secret.CodeFull, "%d bytes", 7)
-	if plain.Error() != "7 bytes" || secret.Reveal(plain) != error(plain) || plain.LogValue().String() != "7 bytes" {
-		t.Error(plain, secret.Reveal(plain), plain.LogValue())
+	if plain.Error() != "7 bytes" || secret.InternalCause(plain) != error(plain) || plain.LogValue().String() != "7 bytes" {
+		t.Error(plain, secret.InternalCause(plain), plain.LogValue())
 	}
 	for err, code := range map[error]secret.Code{nil: "", wrapped: "unavailable", plain: "full", cause: "internal", secret.Invalid("a", "b"): "invalid"} {
 		if got := secret.CodeOf(err); got != code {

@@ -26,7 +26,7 @@ const (
 
 // Values are the keys and values of one version of a secret. Their JSON form is an object of
 // the values. It does not tell bytes from text: the names of the keys with bytes travel beside
-// it, as Binary returns them and ParseValues takes them.
+// it, as BinaryKeys returns them and ParseValues takes them.
 type Values map[string]Value
 
 // Value is one value of a secret: text, bytes, or any other JSON. Values are equal if they were
@@ -42,7 +42,7 @@ func Text(text string) Value {
 	if !utf8.ValidString(text) {
 		return Bytes([]byte(text))
 	}
-	return Value{json: quote(text)}
+	return Value{json: quoteJSON(text)}
 }
 
 // Bytes returns the value of any bytes.
@@ -56,7 +56,7 @@ func JSON(text []byte) (Value, error) {
 	if !json.Valid(text) {
 		return Value{}, errNotJSON()
 	}
-	if !Faithful(text) {
+	if !IsLosslessJSON(text) {
 		return Value{}, errNotUTF8()
 	}
 	left := MaxElements
@@ -113,9 +113,9 @@ func (v Values) Texts() map[string]string {
 	return texts
 }
 
-// Binary returns the keys whose values are bytes, sorted.
-func (v Values) Binary() (keys []string) {
-	for _, key := range v.keys() {
+// BinaryKeys returns the keys whose values are bytes, sorted.
+func (v Values) BinaryKeys() (keys []string) {
+	for _, key := range v.sortedKeys() {
 		if v[key].binary {
 			keys = append(keys, key)
 		}
@@ -123,7 +123,7 @@ func (v Values) Binary() (keys []string) {
 	return keys
 }
 
-func (v Values) keys() []string { return slices.Sorted(maps.Keys(v)) }
+func (v Values) sortedKeys() []string { return slices.Sorted(maps.Keys(v)) }
 
 // ParseValues returns the values of a JSON object. The keys in binary hold base64 of bytes.
 func ParseValues(object []byte, binary []string) (Values, error) {
@@ -159,7 +159,7 @@ func (v Values) SetBinary(keys []string) error {
 // an object with a key twice, invalid UTF-8, and half a surrogate pair. It takes null for "no
 // values".
 func (v *Values) UnmarshalJSON(object []byte) error {
-	if !Faithful(object) {
+	if !IsLosslessJSON(object) {
 		return errNotUTF8()
 	}
 	decoder := json.NewDecoder(bytes.NewReader(object))
@@ -180,10 +180,10 @@ func (v *Values) UnmarshalJSON(object []byte) error {
 			return errNotJSON()
 		}
 		if _, twice := values[key]; twice {
-			return errTwice()
+			return errDuplicateKey()
 		}
 		if left--; len(values) == MaxKeys || left < 0 {
-			return errManyElements()
+			return errTooManyElements()
 		}
 		var raw json.RawMessage
 		if err := decoder.Decode(&raw); err != nil {
@@ -205,7 +205,7 @@ func parseValue(raw []byte, left *int) (Value, error) {
 	}
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	decoder.UseNumber()
-	if err := check(decoder, MaxValueDepth, left); err != nil {
+	if err := checkJSONValue(decoder, MaxValueDepth, left); err != nil {
 		return Value{}, err
 	}
 	var compact bytes.Buffer
@@ -215,9 +215,9 @@ func parseValue(raw []byte, left *int) (Value, error) {
 	return Value{json: compact.String()}, nil
 }
 
-// check reads one value. It returns an error if the value is nested deeper than depth, has more
+// checkJSONValue reads one value. It returns an error if the value is nested deeper than depth, has more
 // than left elements, or has an object with a key twice.
-func check(decoder *json.Decoder, depth int, left *int) error {
+func checkJSONValue(decoder *json.Decoder, depth int, left *int) error {
 	token, err := decoder.Token()
 	if err != nil {
 		return errNotJSON()
@@ -231,7 +231,7 @@ func check(decoder *json.Decoder, depth int, left *int) error {
 	keys := map[string]bool{}
 	for n := 0; decoder.More(); n++ {
 		if *left--; n == MaxKeys || *left < 0 {
-			return errManyElements()
+			return errTooManyElements()
 		}
 		if token == json.Delim('{') {
 			next, err := decoder.Token()
@@ -240,11 +240,11 @@ func check(decoder *json.Decoder, depth int, left *int) error {
 				return errNotJSON()
 			}
 			if keys[key] {
-				return errTwice()
+				return errDuplicateKey()
 			}
 			keys[key] = true
 		}
-		if err := check(decoder, depth-1, left); err != nil {
+		if err := checkJSONValue(decoder, depth-1, left); err != nil {
 			return err
 		}
 	}
@@ -254,19 +254,19 @@ func check(decoder *json.Decoder, depth int, left *int) error {
 	return nil
 }
 
-func errNotJSON() error { return Invalid("values", "a value is not valid JSON") }
-func errNotUTF8() error { return Invalid("values", "they are not valid UTF-8") }
-func errTwice() error   { return Invalid("values", "an object has a key twice") }
-func errManyElements() error {
+func errNotJSON() error      { return Invalid("values", "a value is not valid JSON") }
+func errNotUTF8() error      { return Invalid("values", "they are not valid UTF-8") }
+func errDuplicateKey() error { return Invalid("values", "an object has a key twice") }
+func errTooManyElements() error {
 	return Invalid("values", "there are too many: an object or a list has at most 1024 elements, and a secret 8192 in all")
 }
 
 // MarshalJSON implements json.Marshaler. The keys are sorted.
 func (v Values) MarshalJSON() ([]byte, error) {
 	b := []byte{'{'}
-	for i, key := range v.keys() {
+	for i, key := range v.sortedKeys() {
 		if !utf8.ValidString(key) { // JSON would change it
-			return nil, errKey()
+			return nil, errInvalidKey()
 		}
 		if v[key].json == "" {
 			return nil, Invalid("values", "a value is missing")
@@ -274,7 +274,7 @@ func (v Values) MarshalJSON() ([]byte, error) {
 		if i > 0 {
 			b = append(b, ',')
 		}
-		b = append(append(append(b, quote(key)...), ':'), v[key].json...)
+		b = append(append(append(b, quoteJSON(key)...), ':'), v[key].json...)
 	}
 	return append(b, '}'), nil
 }
@@ -282,13 +282,13 @@ func (v Values) MarshalJSON() ([]byte, error) {
 // ParseKey checks a key of a secret: 1 to MaxKeyBytes bytes of printable characters. A key is
 // never normalised.
 func ParseKey(key string) (string, error) {
-	if key == "" || len(key) > MaxKeyBytes || !Printable(key) {
-		return "", errKey()
+	if key == "" || len(key) > MaxKeyBytes || !IsPrintable(key) {
+		return "", errInvalidKey()
 	}
 	return key, nil
 }
 
-func errKey() error {
+func errInvalidKey() error {
 	return Invalid("key", "a key has 1 to 512 bytes of printable characters, in UTF-8")
 }
 
@@ -304,8 +304,8 @@ func (v Values) Plaintext() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if keys := v.Binary(); len(keys) > 0 {
-		plain = append(append(plain, '\n'), encode(keys)...)
+	if keys := v.BinaryKeys(); len(keys) > 0 {
+		plain = append(append(plain, '\n'), mustEncodeJSON(keys)...)
 	}
 	return plain, nil
 }
@@ -319,18 +319,18 @@ func ParsePlaintext(plain []byte) (object json.RawMessage, binary []string, err 
 	return object, binary, err
 }
 
-// quote returns a text as JSON. It spares most texts the detour through encoding/json.
-func quote(text string) string {
+// quoteJSON returns a text as JSON. It spares most texts the detour through encoding/json.
+func quoteJSON(text string) string {
 	for i := range len(text) {
 		if c := text[i]; c < ' ' || c > '~' || c == '"' || c == '\\' {
-			return string(encode(text))
+			return string(mustEncodeJSON(text))
 		}
 	}
 	return `"` + text + `"`
 }
 
-// encode returns a text, or a list of texts, as JSON.
-func encode(v any) []byte {
+// mustEncodeJSON returns a text, or a list of texts, as JSON.
+func mustEncodeJSON(v any) []byte {
 	text, _ := EncodeJSON(v) // texts can always be encoded
 	return text
 }
@@ -347,9 +347,9 @@ func EncodeJSON(v any) ([]byte, error) {
 	return bytes.TrimSuffix(b.Bytes(), []byte("\n")), nil
 }
 
-// Faithful reports whether JSON decoding changes no string of text: text is valid UTF-8, and no \u
+// IsLosslessJSON reports whether JSON decoding changes no string of text: text is valid UTF-8, and no \u
 // escape is half a character.
-func Faithful(text []byte) bool {
+func IsLosslessJSON(text []byte) bool {
 	unit := func(at int) (uint16, bool) {
 		if at+6 > len(text) || text[at] != '\\' || text[at+1] != 'u' {
 			return 0, false

@@ -28,7 +28,7 @@ type Cipher interface {
 	// Seal returns a writer that encrypts its input to w. Closing it ends the stream, and does not
 	// close w.
 	Seal(w io.Writer, context []byte) (io.WriteCloser, error)
-	// Open returns a reader that decrypts r. It returns only authentic bytes. It returns ErrDamaged
+	// Open returns a reader that decrypts r. It returns only authentic bytes. It returns ErrCorrupt
 	// at the first byte that is not authentic, or if the end is missing.
 	Open(r io.Reader, context []byte) io.Reader
 	// Tag returns a MAC of a name, of at least 15 bytes.
@@ -40,18 +40,18 @@ type Cipher interface {
 
 // Archive is the part of a bucket below a prefix.
 type Archive struct {
-	bucket Bucket
-	prefix string // empty, or ends with a slash
-	spool  string // directory for temporary files; empty means that of the system
+	bucket   Bucket
+	prefix   string // empty, or ends with a slash
+	spoolDir string // directory for temporary files; empty means that of the system
 }
 
-var prefixForm = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}(/[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}){0,7}$`)
+var prefixPattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}(/[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}){0,7}$`)
 
 // ParsePrefix parses the path in a bucket's address: segments of letters, digits and .-_, or an
 // empty path.
 func ParsePrefix(path string) (string, error) {
 	path = strings.Trim(path, "/")
-	if path != "" && !prefixForm.MatchString(path) {
+	if path != "" && !prefixPattern.MatchString(path) {
 		return "", fmt.Errorf("snapshot: %.100q cannot be where archives lie in a bucket: segments of letters, digits and .-_", path)
 	}
 	return path, nil
@@ -62,13 +62,13 @@ func New(bucket Bucket, prefix, spool string) *Archive {
 	if prefix != "" && prefix[len(prefix)-1] != '/' {
 		prefix += "/"
 	}
-	return &Archive{bucket: bucket, prefix: prefix, spool: spool}
+	return &Archive{bucket: bucket, prefix: prefix, spoolDir: spool}
 }
 
 // String returns the location of the archive, for people.
-func (a *Archive) String() string { return a.in(a.bucket) }
+func (a *Archive) String() string { return a.locationIn(a.bucket) }
 
-func (a *Archive) in(b Bucket) string { return b.String() + "/" + a.prefix }
+func (a *Archive) locationIn(b Bucket) string { return b.String() + "/" + a.prefix }
 
 // LogEntry is one committed entry of the log.
 type LogEntry struct {
@@ -76,8 +76,8 @@ type LogEntry struct {
 	Data        []byte
 }
 
-// maxEntry bounds the size of an entry when reading. No entry of the log is as large.
-const maxEntry = 128 << 20
+// maxEntryBytes bounds the size of an entry when reading. No entry of the log is as large.
+const maxEntryBytes = 128 << 20
 
 // PutSnapshot stores the state that write produces. It first encrypts the state into a temporary
 // file. It returns the item and the SHA-256 of the object.
@@ -85,16 +85,16 @@ const maxEntry = 128 << 20
 // If sealed is not nil, PutSnapshot calls it between encrypting and storing. The caller stores the
 // keyring then, because the archive must have it before the object. Errors: ErrExists (with the
 // item) if the archive has this state already, those of Bucket and of sealed.
-func (a *Archive) PutSnapshot(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (Item, [32]byte, error) {
-	h.Kind = Snapshot
-	return a.spooled(ctx, h, c, write, sealed)
+func (a *Archive) PutSnapshot(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, [32]byte, error) {
+	h.Kind = KindSnapshot
+	return a.putSpooled(ctx, h, c, write, sealed)
 }
 
-// spooled stores an object that may be large, through a temporary file.
-func (a *Archive) spooled(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (Item, [32]byte, error) {
-	file, err := os.CreateTemp(a.spool, "spike-ha-archive-*")
+// putSpooled stores an object that may be large, through a temporary file.
+func (a *Archive) putSpooled(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, [32]byte, error) {
+	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
-		return Item{}, [32]byte{}, fmt.Errorf("snapshot: no room to spool: %w", err)
+		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: no room to spool: %w", err)
 	}
 	defer func() {
 		file.Close()
@@ -102,29 +102,29 @@ func (a *Archive) spooled(ctx context.Context, h Header, c Cipher, write func(io
 	}()
 	sum, plain := sha256.New(), sha256.New()
 	out := bufio.NewWriterSize(io.MultiWriter(file, sum), 256<<10)
-	err = seal(out, h, c, func(w io.Writer) error { return write(io.MultiWriter(w, plain)) })
+	err = writeEncrypted(out, h, c, func(w io.Writer) error { return write(io.MultiWriter(w, plain)) })
 	if err != nil {
-		return Item{}, [32]byte{}, err
+		return ObjectInfo{}, [32]byte{}, err
 	}
 	if err := out.Flush(); err != nil {
-		return Item{}, [32]byte{}, fmt.Errorf("snapshot: spooling: %w", err)
+		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: spooling: %w", err)
 	}
 	size, err := file.Seek(0, io.SeekCurrent)
 	if err == nil {
 		_, err = file.Seek(0, io.SeekStart)
 	}
 	if err != nil {
-		return Item{}, [32]byte{}, err
+		return ObjectInfo{}, [32]byte{}, err
 	}
 	if sealed != nil {
 		if err := sealed(ctx); err != nil {
-			return Item{}, [32]byte{}, err
+			return ObjectInfo{}, [32]byte{}, err
 		}
 	}
-	item, err := a.store(ctx, h, nil, c, size, file, func(item Item) (bool, error) {
+	item, err := a.putWithFreeName(ctx, h, nil, c, size, file, func(item ObjectInfo) (bool, error) {
 		var there hash.Hash
 		var head Header
-		err := a.readWhole(ctx, item, c, func(h Header, r io.Reader) error {
+		err := a.readBody(ctx, item, c, func(h Header, r io.Reader) error {
 			there, head = sha256.New(), h
 			_, err := io.Copy(there, r)
 			return err
@@ -133,17 +133,17 @@ func (a *Archive) spooled(ctx context.Context, h Header, c Cipher, write func(io
 			return false, err
 		}
 		// Another peer may encode the same state otherwise. Its hashes are those of the state.
-		return h.Kind == Snapshot && head.All == h.All && h.All != [32]byte{} || bytes.Equal(there.Sum(nil), plain.Sum(nil)), nil
+		return h.Kind == KindSnapshot && head.All == h.All && h.All != [32]byte{} || bytes.Equal(there.Sum(nil), plain.Sum(nil)), nil
 	})
 	return item, [32]byte(sum.Sum(nil)), err
 }
 
 // PutSegment stores the entries from index h.First to h.Last. entries must have all commands in
 // this range. Errors: as PutSnapshot.
-func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []LogEntry, sealed func(context.Context) error) (Item, error) {
-	h.Kind = Segment
+func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []LogEntry, sealed func(context.Context) error) (ObjectInfo, error) {
+	h.Kind = KindSegment
 	var b bytes.Buffer
-	err := seal(&b, h, c, func(w io.Writer) error {
+	err := writeEncrypted(&b, h, c, func(w io.Writer) error {
 		at := h.First
 		for _, e := range entries {
 			if e.Index < at || e.Index > h.Last {
@@ -160,9 +160,9 @@ func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []
 		err = sealed(ctx)
 	}
 	if err != nil {
-		return Item{}, err
+		return ObjectInfo{}, err
 	}
-	return a.store(ctx, h, nil, c, int64(b.Len()), bytes.NewReader(b.Bytes()), func(item Item) (bool, error) {
+	return a.putWithFreeName(ctx, h, nil, c, int64(b.Len()), bytes.NewReader(b.Bytes()), func(item ObjectInfo) (bool, error) {
 		var there []LogEntry
 		_, err := a.ReadSegment(ctx, item, c, func(e LogEntry) error {
 			there = append(there, e)
@@ -176,25 +176,25 @@ func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []
 
 // PutKeyring stores the state of the seal after index h.Last. Its content is sealed already, so c
 // only makes its name. Errors: as PutSnapshot.
-func (a *Archive) PutKeyring(ctx context.Context, h Header, c Cipher, sealState []byte) (Item, error) {
-	h.Kind = Keyring
+func (a *Archive) PutKeyring(ctx context.Context, h Header, c Cipher, sealState []byte) (ObjectInfo, error) {
+	h.Kind = KindKeyring
 	raw, err := h.encode()
 	if err != nil {
-		return Item{}, err
+		return ObjectInfo{}, err
 	}
 	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&archivepb.Keyring{SealState: sealState, Sum: sha256Of(append(bytes.Clone(raw), sealState...))})
 	if err != nil {
-		return Item{}, err
+		return ObjectInfo{}, err
 	}
 	raw = append(raw, body...)
-	return a.store(ctx, h, sealState, c, int64(len(raw)), bytes.NewReader(raw), func(item Item) (bool, error) {
+	return a.putWithFreeName(ctx, h, sealState, c, int64(len(raw)), bytes.NewReader(raw), func(item ObjectInfo) (bool, error) {
 		_, there, err := a.ReadKeyring(ctx, item)
 		return bytes.Equal(there, sealState), err
 	})
 }
 
-// seal writes a header and the encrypted body.
-func seal(w io.Writer, h Header, c Cipher, write func(io.Writer) error) error {
+// writeEncrypted writes a header and the encrypted body.
+func writeEncrypted(w io.Writer, h Header, c Cipher, write func(io.Writer) error) error {
 	raw, err := h.encode()
 	if err != nil {
 		return err
@@ -202,7 +202,7 @@ func seal(w io.Writer, h Header, c Cipher, write func(io.Writer) error) error {
 	if _, err := w.Write(raw); err != nil {
 		return err
 	}
-	body, err := c.Seal(w, context256(raw))
+	body, err := c.Seal(w, cipherContext(raw))
 	if err != nil {
 		return err
 	}
@@ -212,12 +212,12 @@ func seal(w io.Writer, h Header, c Cipher, write func(io.Writer) error) error {
 	return body.Close()
 }
 
-// store creates the object with this header. When its name is taken, same compares the object that
+// putWithFreeName creates the object with this header. When its name is taken, same compares the object that
 // has it. If that is not the cluster's, store tries the next name, so that nothing is lost. The
 // result is ErrExists (with the item) if the archive has the content already.
-func (a *Archive) store(ctx context.Context, h Header, body []byte, c Cipher, size int64, content io.ReadSeeker, same func(Item) (bool, error)) (Item, error) {
+func (a *Archive) putWithFreeName(ctx context.Context, h Header, body []byte, c Cipher, size int64, content io.ReadSeeker, same func(ObjectInfo) (bool, error)) (ObjectInfo, error) {
 	for attempt := uint8(0); ; attempt++ {
-		item, err := h.itemOf(body, attempt, c)
+		item, err := h.objectInfo(body, attempt, c)
 		if err != nil {
 			return item, err
 		}
@@ -230,10 +230,10 @@ func (a *Archive) store(ctx context.Context, h Header, body []byte, c Cipher, si
 		case errors.Is(failed, ErrForbidden), failed == nil && equal:
 			// Credentials that may not read cannot compare. An outsider could not know the name.
 			return item, err
-		case failed != nil && !errors.Is(failed, ErrDamaged) && !errors.Is(failed, ErrFormat) && !errors.Is(failed, ErrForeign):
+		case failed != nil && !errors.Is(failed, ErrCorrupt) && !errors.Is(failed, ErrFormat) && !errors.Is(failed, ErrHeaderMismatch):
 			return item, failed // not known, so the caller tries again
-		case attempt+1 == maxAttempts:
-			return item, fmt.Errorf("%w: %s in %s, and the %d names before it", ErrTaken, item.Name, a, attempt)
+		case attempt+1 == maxNameAttempts:
+			return item, fmt.Errorf("%w: %s in %s, and the %d names before it", ErrNamesTaken, item.Name, a, attempt)
 		}
 		if _, err := content.Seek(0, io.SeekStart); err != nil {
 			return item, err
@@ -241,37 +241,37 @@ func (a *Archive) store(ctx context.Context, h Header, body []byte, c Cipher, si
 	}
 }
 
-func (a *Archive) create(ctx context.Context, in Bucket, item Item, size int64, content io.ReadSeeker) (Item, error) {
+func (a *Archive) create(ctx context.Context, in Bucket, item ObjectInfo, size int64, content io.ReadSeeker) (ObjectInfo, error) {
 	item.Size = size
 	failpoint.Hit(failpoint.SnapshotPutBefore)
 	if err := in.Create(ctx, a.prefix+item.Name, size, content); err != nil {
-		return item, fmt.Errorf("%s in %s: %w", item.Name, a.in(in), err)
+		return item, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(in), err)
 	}
 	failpoint.Hit(failpoint.SnapshotPutAfter)
 	return item, nil
 }
 
 // open opens a copy of an object and checks that its header matches its name.
-func (a *Archive) open(ctx context.Context, from Bucket, item Item) (h Header, raw []byte, body *bufio.Reader, done func(), err error) {
+func (a *Archive) open(ctx context.Context, from Bucket, item ObjectInfo) (h Header, raw []byte, body *bufio.Reader, done func(), err error) {
 	rc, _, err := from.Open(ctx, a.prefix+item.Name)
 	if err != nil {
-		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.in(from), err)
+		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	}
 	body = bufio.NewReaderSize(rc, 256<<10)
-	if h, raw, err = readHeader(body); err == nil && !h.fits(item) {
-		err = ErrForeign
+	if h, raw, err = readHeader(body); err == nil && !h.matchesName(item) {
+		err = ErrHeaderMismatch
 	}
 	if err != nil {
 		rc.Close()
-		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.in(from), err)
+		return h, nil, nil, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	}
 	return h, raw, body, func() { rc.Close() }, nil
 }
 
-// Head reads the header of an object. The header is not authenticated until the whole object has
+// ReadHeader reads the header of an object. The header is not authenticated until the whole object has
 // been read.
-func (a *Archive) Head(ctx context.Context, item Item) (h Header, err error) {
-	err = a.eachCopy(ctx, item, func(from Bucket) (bool, error) {
+func (a *Archive) ReadHeader(ctx context.Context, item ObjectInfo) (h Header, err error) {
+	err = a.tryEachReplica(ctx, item, func(from Bucket) (bool, error) {
 		head, _, _, done, err := a.open(ctx, from, item)
 		if err == nil {
 			done()
@@ -284,40 +284,40 @@ func (a *Archive) Head(ctx context.Context, item Item) (h Header, err error) {
 
 // ReadSnapshot passes the state of a snapshot to read, which must read all of it. The state is
 // authentic only after ReadSnapshot has returned nil. If a copy is not, ReadSnapshot calls read again
-// with the next one, from the beginning. Errors: ErrFormat, ErrForeign, ErrDamaged, those of Bucket
+// with the next one, from the beginning. Errors: ErrFormat, ErrHeaderMismatch, ErrCorrupt, those of Bucket
 // and of read.
-func (a *Archive) ReadSnapshot(ctx context.Context, item Item, c Cipher, read func(Header, io.Reader) error) error {
-	return a.readWhole(ctx, item, c, read)
+func (a *Archive) ReadSnapshot(ctx context.Context, item ObjectInfo, c Cipher, read func(Header, io.Reader) error) error {
+	return a.readBody(ctx, item, c, read)
 }
 
-// readWhole passes the body of an object to read, which must read all of it.
-func (a *Archive) readWhole(ctx context.Context, item Item, c Cipher, read func(Header, io.Reader) error) error {
-	return a.eachCopy(ctx, item, func(from Bucket) (bool, error) { return true, a.readCopy(ctx, from, item, c, read) })
+// readBody passes the body of an object to read, which must read all of it.
+func (a *Archive) readBody(ctx context.Context, item ObjectInfo, c Cipher, read func(Header, io.Reader) error) error {
+	return a.tryEachReplica(ctx, item, func(from Bucket) (bool, error) { return true, a.readCopy(ctx, from, item, c, read) })
 }
 
-func (a *Archive) readCopy(ctx context.Context, from Bucket, item Item, c Cipher, read func(Header, io.Reader) error) error {
+func (a *Archive) readCopy(ctx context.Context, from Bucket, item ObjectInfo, c Cipher, read func(Header, io.Reader) error) error {
 	h, raw, body, done, err := a.open(ctx, from, item)
 	if err != nil {
 		return err
 	}
 	defer done()
-	plain := c.Open(body, context256(raw))
+	plain := c.Open(body, cipherContext(raw))
 	if err := read(h, plain); err != nil {
-		return fmt.Errorf("%s in %s: %w", item.Name, a.in(from), err)
+		return fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	}
 	switch n, err := io.Copy(io.Discard, io.LimitReader(plain, 1)); {
 	case err != nil:
-		return fmt.Errorf("%s in %s: %w", item.Name, a.in(from), err)
+		return fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	case n > 0:
-		return fmt.Errorf("%s in %s: %w: it goes on after its end", item.Name, a.in(from), ErrFormat)
+		return fmt.Errorf("%s in %s: %w: it goes on after its end", item.Name, a.locationIn(from), ErrFormat)
 	}
 	return nil
 }
 
 // ReadSegment calls each for the entries of a segment, in order and once. Errors: as ReadSnapshot.
-func (a *Archive) ReadSegment(ctx context.Context, item Item, c Cipher, each func(LogEntry) error) (h Header, err error) {
+func (a *Archive) ReadSegment(ctx context.Context, item ObjectInfo, c Cipher, each func(LogEntry) error) (h Header, err error) {
 	next := uint64(0) // each has had all entries before this index
-	err = a.eachCopy(ctx, item, func(from Bucket) (again bool, err error) {
+	err = a.tryEachReplica(ctx, item, func(from Bucket) (again bool, err error) {
 		again = true
 		h, err = a.readEntries(ctx, from, item, c, func(e LogEntry) error {
 			if e.Index < next {
@@ -333,17 +333,17 @@ func (a *Archive) ReadSegment(ctx context.Context, item Item, c Cipher, each fun
 	return h, err
 }
 
-func (a *Archive) readEntries(ctx context.Context, from Bucket, item Item, c Cipher, each func(LogEntry) error) (Header, error) {
+func (a *Archive) readEntries(ctx context.Context, from Bucket, item ObjectInfo, c Cipher, each func(LogEntry) error) (Header, error) {
 	h, raw, body, done, err := a.open(ctx, from, item)
 	if err != nil {
 		return h, err
 	}
 	defer done()
-	plain := bufio.NewReader(c.Open(body, context256(raw)))
+	plain := bufio.NewReader(c.Open(body, cipherContext(raw)))
 	at := h.First
 	for {
 		pb := new(archivepb.Entry)
-		err := protodelim.UnmarshalOptions{MaxSize: maxEntry}.UnmarshalFrom(plain, pb)
+		err := protodelim.UnmarshalOptions{MaxSize: maxEntryBytes}.UnmarshalFrom(plain, pb)
 		switch {
 		case errors.Is(err, io.EOF):
 			return h, nil
@@ -356,7 +356,7 @@ func (a *Archive) readEntries(ctx context.Context, from Bucket, item Item, c Cip
 			err = each(LogEntry{pb.Index, pb.Term, pb.Data})
 		}
 		if err != nil {
-			return h, fmt.Errorf("%s in %s: %w", item.Name, a.in(from), err)
+			return h, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 		}
 	}
 }
@@ -370,36 +370,36 @@ func entryError(err error) error {
 	return err
 }
 
-// maxKeyring bounds the size of a keyring object.
-const maxKeyring = 8 << 20
+// maxKeyringBytes bounds the size of a keyring object.
+const maxKeyringBytes = 8 << 20
 
 // ReadKeyring returns the state of the seal. Its checksum is correct, but only the root key can
-// authenticate it. Errors: ErrFormat, ErrForeign, ErrDamaged, those of Bucket.
-func (a *Archive) ReadKeyring(ctx context.Context, item Item) (h Header, sealState []byte, err error) {
-	err = a.eachCopy(ctx, item, func(from Bucket) (_ bool, err error) {
+// authenticate it. Errors: ErrFormat, ErrHeaderMismatch, ErrCorrupt, those of Bucket.
+func (a *Archive) ReadKeyring(ctx context.Context, item ObjectInfo) (h Header, sealState []byte, err error) {
+	err = a.tryEachReplica(ctx, item, func(from Bucket) (_ bool, err error) {
 		h, sealState, err = a.readKeyring(ctx, from, item)
 		return true, err
 	})
 	return h, sealState, err
 }
 
-func (a *Archive) readKeyring(ctx context.Context, from Bucket, item Item) (h Header, sealState []byte, err error) {
+func (a *Archive) readKeyring(ctx context.Context, from Bucket, item ObjectInfo) (h Header, sealState []byte, err error) {
 	h, raw, body, done, err := a.open(ctx, from, item)
 	if err != nil {
 		return h, nil, err
 	}
 	defer done()
-	b, err := io.ReadAll(io.LimitReader(body, maxKeyring+1))
+	b, err := io.ReadAll(io.LimitReader(body, maxKeyringBytes+1))
 	pb := new(archivepb.Keyring)
 	switch {
 	case err != nil:
-	case len(b) > maxKeyring || proto.Unmarshal(b, pb) != nil:
+	case len(b) > maxKeyringBytes || proto.Unmarshal(b, pb) != nil:
 		err = ErrFormat
-	case !bytes.Equal(pb.Sum, sha256Of(append(raw, pb.SealState...))) || h.base(pb.SealState) != item.untagged():
-		err = ErrDamaged
+	case !bytes.Equal(pb.Sum, sha256Of(append(raw, pb.SealState...))) || h.baseName(pb.SealState) != item.nameWithoutTag():
+		err = ErrCorrupt
 	}
 	if err != nil {
-		return h, nil, fmt.Errorf("%s in %s: %w", item.Name, a.in(from), err)
+		return h, nil, fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	}
 	return h, pb.SealState, nil
 }

@@ -25,7 +25,7 @@ func head(incarnation, first, last uint64) snapshot.Header {
 	return snapshot.Header{Cluster: cluster, Incarnation: incarnation, First: first, Last: last, Term: 3, Level: 2, Peer: "nexus-1", Created: time.Unix(1700000000, 0).UTC()}
 }
 
-func putSnapshot(t testing.TB, a *snapshot.Archive, incarnation, last uint64, state string) snapshot.Item {
+func putSnapshot(t testing.TB, a *snapshot.Archive, incarnation, last uint64, state string) snapshot.ObjectInfo {
 	t.Helper()
 	item, _, err := a.PutSnapshot(ctx, head(incarnation, 0, last), box(1), func(w io.Writer) error {
 		_, err := io.WriteString(w, state)
@@ -38,9 +38,9 @@ func putSnapshot(t testing.TB, a *snapshot.Archive, incarnation, last uint64, st
 }
 
 // putSegment stores the entries of a range. Indexes that are divisible by 7 have no commands.
-func putSegment(t testing.TB, a *snapshot.Archive, incarnation, first, last uint64) snapshot.Item {
+func putSegment(t testing.TB, a *snapshot.Archive, incarnation, first, last uint64) snapshot.ObjectInfo {
 	t.Helper()
-	return must[snapshot.Item](t)(a.PutSegment(ctx, head(incarnation, first, last), box(1), entriesOf(first, last), nil))
+	return must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, head(incarnation, first, last), box(1), entriesOf(first, last), nil))
 }
 
 func entriesOf(first, last uint64) (list []snapshot.LogEntry) {
@@ -109,12 +109,12 @@ func TestReplayOfAnySegmentation(t *testing.T) {
 func TestGaps(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
-	list := func() []snapshot.Item { return must[[]snapshot.Item](t)(a.List(ctx, cluster)) }
-	if _, err := snapshot.MakePlan(list(), 0, 0); !errors.Is(err, snapshot.ErrNothing) {
+	list := func() []snapshot.ObjectInfo { return must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)) }
+	if _, err := snapshot.MakePlan(list(), 0, 0); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("an empty archive: %v", err)
 	}
 	putSegment(t, a, 1, 1, 10)
-	if _, err := snapshot.MakePlan(list(), 1, 5); !errors.Is(err, snapshot.ErrNothing) {
+	if _, err := snapshot.MakePlan(list(), 1, 5); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("no snapshot: %v", err)
 	}
 	putSnapshot(t, a, 1, 10, "s")
@@ -132,7 +132,7 @@ func TestGaps(t *testing.T) {
 	if plan, err := snapshot.MakePlan(list(), 1, 20); err != nil || len(plan.Segments) != 1 {
 		t.Errorf("%+v, %v", plan, err)
 	}
-	if _, err := snapshot.MakePlan(list(), 1, 5); !errors.Is(err, snapshot.ErrNothing) {
+	if _, err := snapshot.MakePlan(list(), 1, 5); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("to before the first snapshot: %v", err)
 	}
 	// A snapshot closes the gap, but only one of the same incarnation.
@@ -151,14 +151,14 @@ func TestDamagedObjects(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
 	a := snapshot.New(m, "p", t.TempDir())
-	items := []snapshot.Item{
+	items := []snapshot.ObjectInfo{
 		putSnapshot(t, a, 1, 10, "the state"), putSegment(t, a, 1, 11, 20),
-		must[snapshot.Item](t)(a.PutKeyring(ctx, head(1, 0, 10), box(1), []byte("sealed keyring"))),
-		must[snapshot.Item](t)(putAudit(a, box(1), 1, "nexus-1", 1, 9)),
+		must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(1, 0, 10), box(1), []byte("sealed keyring"))),
+		must[snapshot.ObjectInfo](t)(putAudit(a, box(1), 1, "nexus-1", 1, 9)),
 	}
-	read := func(item snapshot.Item, key box) error {
+	read := func(item snapshot.ObjectInfo, key box) error {
 		switch item.Kind {
-		case snapshot.Snapshot:
+		case snapshot.KindSnapshot:
 			return a.ReadSnapshot(ctx, item, key, func(h snapshot.Header, r io.Reader) error {
 				b, err := io.ReadAll(r)
 				if err == nil && (string(b) != "the state" || h.Peer != "nexus-1") {
@@ -166,14 +166,14 @@ func TestDamagedObjects(t *testing.T) {
 				}
 				return err
 			})
-		case snapshot.Segment:
+		case snapshot.KindSegment:
 			n := 0
 			_, err := a.ReadSegment(ctx, item, key, func(snapshot.LogEntry) error { n++; return nil })
 			if err == nil && n != len(entriesOf(11, 20)) {
 				t.Errorf("%d entries", n)
 			}
 			return err
-		case snapshot.Audit:
+		case snapshot.KindAudit:
 			got, err := readAudit(a, item, key)
 			if err == nil && got != "records 1 to 9" {
 				t.Errorf("read %q", got)
@@ -187,13 +187,13 @@ func TestDamagedObjects(t *testing.T) {
 		return err
 	}
 	known := func(err error) bool {
-		return errors.Is(err, snapshot.ErrDamaged) || errors.Is(err, snapshot.ErrFormat) || errors.Is(err, snapshot.ErrForeign)
+		return errors.Is(err, snapshot.ErrCorrupt) || errors.Is(err, snapshot.ErrFormat) || errors.Is(err, snapshot.ErrHeaderMismatch)
 	}
 	for _, item := range items {
 		if err := read(item, 1); err != nil {
 			t.Fatal(err)
 		}
-		if err := read(item, 2); item.Kind != snapshot.Keyring && !errors.Is(err, snapshot.ErrDamaged) {
+		if err := read(item, 2); item.Kind != snapshot.KindKeyring && !errors.Is(err, snapshot.ErrCorrupt) {
 			t.Errorf("%s under another key: %v", item.Kind, err)
 		}
 		good := m.objects["p/"+item.Name]
@@ -218,10 +218,10 @@ func TestDamagedObjects(t *testing.T) {
 	// Put one object in the place of another one of the same cluster and key.
 	other := putSegment(t, a, 1, 21, 30)
 	m.objects["p/"+other.Name] = m.objects["p/"+items[1].Name]
-	if err := read(other, 1); !errors.Is(err, snapshot.ErrForeign) {
+	if err := read(other, 1); !errors.Is(err, snapshot.ErrHeaderMismatch) {
 		t.Errorf("a segment in the place of another: %v", err)
 	}
-	if _, err := a.Head(ctx, snapshot.Item{Object: snapshot.Object{Name: "v1/none"}}); !errors.Is(err, snapshot.ErrNotFound) {
+	if _, err := a.ReadHeader(ctx, snapshot.ObjectInfo{Object: snapshot.Object{Name: "v1/none"}}); !errors.Is(err, snapshot.ErrNotFound) {
 		t.Errorf("an object that is not there: %v", err)
 	}
 }
@@ -230,13 +230,13 @@ func TestDamagedObjects(t *testing.T) {
 func TestNames(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
-	for _, item := range []snapshot.Item{putSnapshot(t, a, 7, 10, ""), putSegment(t, a, 7, 11, 20), must[snapshot.Item](t)(a.PutKeyring(ctx, head(7, 0, 12), box(1), []byte("k")))} {
+	for _, item := range []snapshot.ObjectInfo{putSnapshot(t, a, 7, 10, ""), putSegment(t, a, 7, 11, 20), must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(7, 0, 12), box(1), []byte("k")))} {
 		item.Size = 0
 		if again, ok := snapshot.ParseName(item.Name); !ok || again != item {
 			t.Errorf("%+v, %+v", again, item)
 		}
 	}
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	names := untagged(list)
 	want := []string{
 		"v1/c1050000000000000000000000000000/00000000000000000007/keyring/00000000000000000012-8254c329",
@@ -289,7 +289,7 @@ func TestReplayStopsAtWhatItCannotRead(t *testing.T) {
 		putSnapshot(t, a, 1, 10, "state")
 		second := putSegment(t, a, 1, 11, 20)
 		putSegment(t, a, 1, 21, 30)
-		plan := must[snapshot.Plan](t)(snapshot.MakePlan(must[[]snapshot.Item](t)(a.List(ctx, cluster)), 0, 0))
+		plan := must[snapshot.RestorePlan](t)(snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), 0, 0))
 		if harm != nil {
 			harm(m, second.Name)
 		} else {
@@ -306,11 +306,11 @@ func TestReplayStopsAtWhatItCannotRead(t *testing.T) {
 func TestReplayReportsItsProgress(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
-	list := []snapshot.Item{putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 12),
+	list := []snapshot.ObjectInfo{putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 12),
 		putSegment(t, a, 1, 14, 15)}
-	plan := snapshot.Plan{Snapshot: list[0], Segments: list[1:], Last: 15}
-	var done []snapshot.Item
-	progress := func(i snapshot.Item) { done = append(done, i) }
+	plan := snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:], Last: 15}
+	var done []snapshot.ObjectInfo
+	progress := func(i snapshot.ObjectInfo) { done = append(done, i) }
 	h, entries, err := a.Replay(ctx, plan, box(1), new(sum), progress)
 	if h.Last != 10 || entries != 2 || !slices.Equal(done, list[:2]) {
 		t.Errorf("%d entries after %d, from %v", entries, h.Last, done)

@@ -11,24 +11,24 @@ import (
 // write produces the content. PutAudit does not check it, because a damaged file is worth keeping
 // too. Errors: as PutSnapshot. ErrFormat also means that the peer's name cannot be part of an
 // object's name.
-func (a *Archive) PutAudit(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (Item, error) {
-	h.Kind = Audit
-	item, _, err := a.spooled(ctx, h, c, write, sealed)
+func (a *Archive) PutAudit(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, error) {
+	h.Kind = KindAudit
+	item, _, err := a.putSpooled(ctx, h, c, write, sealed)
 	return item, err
 }
 
 // ReadAudit passes the content of such a file to read, which must read all of it. The content is
 // authentic only after ReadAudit has returned nil. Errors: as ReadSnapshot.
-func (a *Archive) ReadAudit(ctx context.Context, item Item, c Cipher, read func(io.Reader) error) error {
-	return a.readWhole(ctx, item, c, func(_ Header, r io.Reader) error { return read(r) })
+func (a *Archive) ReadAudit(ctx context.Context, item ObjectInfo, c Cipher, read func(io.Reader) error) error {
+	return a.readBody(ctx, item, c, func(_ Header, r io.Reader) error { return read(r) })
 }
 
 // ListAudit lists the files of a peer's audit log in one incarnation, in the order of their
 // records. It needs only the right to list. ErrFormat means that no archive can have objects of a
 // peer with this name.
-func (a *Archive) ListAudit(ctx context.Context, cluster [16]byte, incarnation uint64, peer string) ([]Item, error) {
-	if !peerForm.MatchString(peer) {
+func (a *Archive) ListAudit(ctx context.Context, cluster [16]byte, incarnation uint64, peer string) ([]ObjectInfo, error) {
+	if !peerNamePattern.MatchString(peer) {
 		return nil, fmt.Errorf("%w: a peer whose name begins with a dot can have no audit log in it", ErrFormat)
 	}
-	return a.list(ctx, strings.Join([]string{prefixOf(cluster, incarnation) + string(Audit), peer, ""}, "/"), "")
+	return a.list(ctx, strings.Join([]string{prefixOf(cluster, incarnation) + string(KindAudit), peer, ""}, "/"), "")
 }

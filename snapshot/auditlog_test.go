@@ -16,14 +16,14 @@ func auditHead(incarnation uint64, peer string, first, last uint64) snapshot.Hea
 	return snapshot.Header{Cluster: cluster, Incarnation: incarnation, Peer: peer, First: first, Last: last, Created: time.Unix(1700000000, 0).UTC()}
 }
 
-func putAudit(a *snapshot.Archive, c snapshot.Cipher, incarnation uint64, peer string, first, last uint64) (snapshot.Item, error) {
+func putAudit(a *snapshot.Archive, c snapshot.Cipher, incarnation uint64, peer string, first, last uint64) (snapshot.ObjectInfo, error) {
 	return a.PutAudit(ctx, auditHead(incarnation, peer, first, last), c, func(w io.Writer) error {
 		_, err := fmt.Fprintf(w, "records %d to %d", first, last)
 		return err
 	}, nil)
 }
 
-func readAudit(a *snapshot.Archive, item snapshot.Item, c snapshot.Cipher) (got string, err error) {
+func readAudit(a *snapshot.Archive, item snapshot.ObjectInfo, c snapshot.Cipher) (got string, err error) {
 	err = a.ReadAudit(ctx, item, c, func(r io.Reader) error {
 		b, err := io.ReadAll(r)
 		got = string(b)
@@ -38,13 +38,13 @@ func TestAuditObjects(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
 	a := snapshot.New(m, "p", t.TempDir())
-	var all []snapshot.Item
+	var all []snapshot.ObjectInfo
 	for _, peer := range []string{"nexus-1", "nexus-10", "nexus-2"} {
 		for _, incarnation := range []uint64{7, 8} {
-			all = append(all, must[snapshot.Item](t)(putAudit(a, box(1), incarnation, peer, 1, 9)), must[snapshot.Item](t)(putAudit(a, box(1), incarnation, peer, 10, 12)))
+			all = append(all, must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 1, 9)), must[snapshot.ObjectInfo](t)(putAudit(a, box(1), incarnation, peer, 10, 12)))
 		}
 	}
-	list := must[[]snapshot.Item](t)(a.ListAudit(ctx, cluster, 7, "nexus-1"))
+	list := must[[]snapshot.ObjectInfo](t)(a.ListAudit(ctx, cluster, 7, "nexus-1"))
 	names := untagged(list)
 	want := []string{
 		"v1/c1050000000000000000000000000000/00000000000000000007/audit/nexus-1/00000000000000000001-00000000000000000009",
@@ -66,7 +66,7 @@ func TestAuditObjects(t *testing.T) {
 		}
 		good := m.objects[own]
 		m.objects[own] = m.objects["p/"+other.Name]
-		if _, err := readAudit(a, list[0], box(1)); !errors.Is(err, snapshot.ErrForeign) {
+		if _, err := readAudit(a, list[0], box(1)); !errors.Is(err, snapshot.ErrHeaderMismatch) {
 			t.Errorf("%s in the place of %s: %v", other.Name, want[0], err)
 		}
 		m.objects[own] = good
@@ -89,19 +89,19 @@ func TestAuditObjects(t *testing.T) {
 	}
 
 	newest := putSnapshot(t, a, 9, 10, "")
-	list = must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	_, drop := snapshot.Retain(list, snapshot.Retention{}, map[string]bool{newest.Name: true})
 	for _, i := range drop {
-		if i.Kind == snapshot.Audit {
+		if i.Kind == snapshot.KindAudit {
 			t.Errorf("retention would take %s", i.Name)
 		}
 	}
 	if _, err := a.Prune(ctx, append(drop, all...)); err != nil {
 		t.Fatal(err)
 	}
-	left := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	left := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	for _, i := range all {
-		if !slices.ContainsFunc(left, func(l snapshot.Item) bool { return l.Name == i.Name }) {
+		if !slices.ContainsFunc(left, func(l snapshot.ObjectInfo) bool { return l.Name == i.Name }) {
 			t.Errorf("pruning took %s", i.Name)
 		}
 	}

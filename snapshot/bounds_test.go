@@ -44,7 +44,7 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		long := padded(t, header[20:], 4096+over, func(b []byte) proto.Message { return &archivepb.Header{ClusterId: b} })
 		m.objects[segment.Name] = append(binary.BigEndian.AppendUint32(header[:16], uint32(len(long))), long...)
 
-		claim := must[snapshot.Item](t)(itemOf("claim"))
+		claim := must[snapshot.ObjectInfo](t)(itemOf("claim"))
 		if err := a.Claim(ctx, claimed(1, 1)); err != nil {
 			t.Fatal(err)
 		}
@@ -54,7 +54,7 @@ func TestSizesAtTheirLimits(t *testing.T) {
 		many, named := claimed(2, 1), head(1, 0, 1)
 		many.Peers, named.Peer = make([]string, 100+over), strings.Repeat("n", 64+over)
 		for name, err := range map[string]error{
-			"header":              errOf(a.Head(ctx, segment)),
+			"header":              errOf(a.ReadHeader(ctx, segment)),
 			"claim":               errOf(a.ReadClaim(ctx, claim)),
 			"peers":               a.Claim(ctx, many),
 			"name of a peer":      errOf(a.PutKeyring(ctx, named, box(1), nil)),
@@ -97,7 +97,7 @@ func TestUnreadSnapshotIsNotAuthentic(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
 	item := putSnapshot(t, a, 1, 10, "s")
-	for key, want := range map[box]error{1: snapshot.ErrFormat, 2: snapshot.ErrDamaged} {
+	for key, want := range map[box]error{1: snapshot.ErrFormat, 2: snapshot.ErrCorrupt} {
 		if err := a.ReadSnapshot(ctx, item, key, func(snapshot.Header, io.Reader) error { return nil }); !errors.Is(err, want) {
 			t.Errorf("%v, want %v", err, want)
 		}
@@ -105,12 +105,12 @@ func TestUnreadSnapshotIsNotAuthentic(t *testing.T) {
 }
 
 // Segments that differ in an index, a term or a command take one name each, up to sixteen.
-func TestNamesOfAnObjectRunOut(t *testing.T) {
+func TestPutFailsWhenAllNamesAreTaken(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", "")
 	for n := range uint64(17) {
 		item, err := a.PutSegment(ctx, head(1, 1, 2), box(1), []snapshot.LogEntry{{Index: 1 + n&1, Term: n & 2, Data: fmt.Append(nil, n/4)}}, nil)
-		if n < 16 && (err != nil || uint64(item.Attempt) != n) || n == 16 && !errors.Is(err, snapshot.ErrTaken) {
+		if n < 16 && (err != nil || uint64(item.Attempt) != n) || n == 16 && !errors.Is(err, snapshot.ErrNamesTaken) {
 			t.Errorf("segment %d: %+v, %v", n, item, err)
 		}
 	}
@@ -121,16 +121,16 @@ func TestIndexAtATime(t *testing.T) {
 	a := snapshot.New(newMemory(), "", t.TempDir())
 	putSnapshot(t, a, 1, 15, "state")
 	putSnapshot(t, a, 2, 10, "state")
-	must[snapshot.Item](t)(a.PutKeyring(ctx, head(2, 0, 12), box(1), nil))
+	must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(2, 0, 12), box(1), nil))
 	h := head(2, 11, 20)
 	began := h.Created
 	h.Created = began.Add(2)
-	must[snapshot.Item](t)(a.PutSegment(ctx, h, box(1), nil, nil))
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, h, box(1), nil, nil))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	for incarnation, indexes := range [][]uint64{{0, 10, 10, 20}, {0, 15, 15, 15}} {
 		for i, want := range indexes {
 			got, err := a.IndexAt(ctx, list, uint64(incarnation), began.Add(time.Duration(i-1)))
-			if got != want || errors.Is(err, snapshot.ErrNothing) != (want == 0) {
+			if got != want || errors.Is(err, snapshot.ErrNoSnapshot) != (want == 0) {
 				t.Errorf("incarnation %d after %d ns: %d, %v", incarnation, i-1, got, err)
 			}
 		}
@@ -152,8 +152,8 @@ func TestClustersOfAnArchive(t *testing.T) {
 	if got, err := a.Clusters(ctx); err != nil || !slices.Equal(got, want) {
 		t.Error(got, err)
 	}
-	list := must[[]snapshot.Item](t)(a.List(ctx, want[0]))
-	if kept, f, err := snapshot.Examine(list, box(1), 1, 0); err != nil || len(kept) != 2 || f.Any() {
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, want[0]))
+	if kept, f, err := snapshot.VerifyNames(list, box(1), 1, 0); err != nil || len(kept) != 2 || f.IsNonEmpty() {
 		t.Error("the claims of one cluster: ", kept, f, err)
 	}
 }
@@ -161,7 +161,7 @@ func TestClustersOfAnArchive(t *testing.T) {
 func TestPositiveIntervalOverridesTheDefault(t *testing.T) {
 	t.Parallel()
 	for set, want := range map[time.Duration]time.Duration{-1: time.Hour, 0: time.Hour, 1: 1} {
-		if got := snapshot.NewShipper(snapshot.ShipperConfig{Interval: func() time.Duration { return set }}).Interval(); got != want {
+		if got := snapshot.NewShipper(snapshot.ShipperConfig{Interval: func() time.Duration { return set }}).SnapshotInterval(); got != want {
 			t.Errorf("%v gives %v", set, got)
 		}
 	}

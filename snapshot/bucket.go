@@ -23,19 +23,19 @@ var (
 	ErrUnavailable = errors.New("snapshot: the store is not available")
 	// ErrForbidden means that the credentials do not allow the request.
 	ErrForbidden = errors.New("snapshot: the store does not allow it; check the credentials and their policy")
-	// ErrName means that no object can have that name.
-	ErrName = errors.New("snapshot: this cannot be the name of an object")
+	// ErrInvalidName means that no object can have that name.
+	ErrInvalidName = errors.New("snapshot: this cannot be the name of an object")
 )
 
-// maxName is the limit of S3.
-const maxName = 1024
+// maxNameLen is the limit of S3.
+const maxNameLen = 1024
 
-var nameOfObject = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*$`)
+var objectNamePattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*$`)
 
-// CheckName returns an ErrName if no object in any bucket can have this name.
+// CheckName returns an ErrInvalidName if no object in any bucket can have this name.
 func CheckName(name string) error {
-	if len(name) > maxName || !nameOfObject.MatchString(name) {
-		return fmt.Errorf("%w: %.100q", ErrName, name)
+	if len(name) > maxNameLen || !objectNamePattern.MatchString(name) {
+		return fmt.Errorf("%w: %.100q", ErrInvalidName, name)
 	}
 	return nil
 }
@@ -48,7 +48,7 @@ type Object struct {
 }
 
 // Bucket stores immutable objects. A name consists of segments of letters, digits and .-_, joined
-// by slashes. No segment begins with a dot. Other names give ErrName.
+// by slashes. No segment begins with a dot. Other names give ErrInvalidName.
 //
 // Implementations are safe for concurrent use and respect the context. They retry requests when the
 // store asks for it. They never leave a partial object under its name. Errors other than the named

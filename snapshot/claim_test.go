@@ -22,8 +22,8 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/quorum"
 )
 
-func claimed(incarnation uint64, nonce byte) snapshot.Claimed {
-	return snapshot.Claimed{Cluster: cluster, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-1", Peers: []string{"nexus-1=a:1", "nexus-2=b:1"}, When: time.Unix(1700000000, 0).UTC()}
+func claimed(incarnation uint64, nonce byte) snapshot.IncarnationClaim {
+	return snapshot.IncarnationClaim{Cluster: cluster, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-1", Peers: []string{"nexus-1=a:1", "nexus-2=b:1"}, When: time.Unix(1700000000, 0).UTC()}
 }
 
 // Of many peers that claim one incarnation, exactly one succeeds, and the others learn which one. A
@@ -52,7 +52,7 @@ func TestClaims(t *testing.T) {
 		}
 	}
 	for i, err := range results {
-		var other *snapshot.ClaimedError
+		var other *snapshot.AlreadyClaimedError
 		if i != winner && (!errors.As(err, &other) || other.By.Nonce != [32]byte{byte(winner)} || !strings.Contains(err.Error(), "nexus-1=a:1,nexus-2=b:1")) {
 			t.Errorf("%d: %v", i, err)
 		}
@@ -60,19 +60,19 @@ func TestClaims(t *testing.T) {
 	if err := a.Claim(ctx, claimed(7, byte(winner))); err != nil {
 		t.Errorf("again: %v", err)
 	}
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
-	item, ok := snapshot.ClaimOf(list, 7)
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
+	item, ok := snapshot.FindClaim(list, 7)
 	if !ok || snapshot.HighestIncarnation(list) != 7 || snapshot.NewestIncarnation(list) != 0 {
 		t.Errorf("%+v", list)
 	}
-	if _, ok := snapshot.ClaimOf(list, 6); ok {
+	if _, ok := snapshot.FindClaim(list, 6); ok {
 		t.Error("there is a claim of 6")
 	}
 	_, drop := snapshot.Retain(append(list, item), snapshot.Retention{}, nil)
 	if len(drop) != 0 {
 		t.Errorf("retention drops %+v", drop)
 	}
-	if _, err := a.IndexAt(ctx, list, 7, time.Now()); !errors.Is(err, snapshot.ErrNothing) {
+	if _, err := a.IndexAt(ctx, list, 7, time.Now()); !errors.Is(err, snapshot.ErrNoSnapshot) {
 		t.Errorf("a claim leads to an index: %v", err)
 	}
 }
@@ -103,7 +103,7 @@ func TestClaimThatFailed(t *testing.T) {
 		}
 		a := snapshot.New(m, "", "")
 		other := a.Claim(ctx, claimed(7, 2))
-		if taken := errors.As(other, new(*snapshot.ClaimedError)); taken != persists {
+		if taken := errors.As(other, new(*snapshot.AlreadyClaimedError)); taken != persists {
 			t.Errorf("persists: %t; another: %v", persists, other)
 		}
 		mine := a.Claim(ctx, claimed(7, 1))
@@ -131,7 +131,7 @@ func TestSlowClaimInSeveralStores(t *testing.T) {
 				r := rand.New(rand.NewPCG(seed, uint64(peer)))
 				mine, won := newMemory(), false
 				for range 3 {
-					var seen []quorum.Store
+					var seen []quorum.Backend
 					for i, m := range stores {
 						b := snapshot.Bucket(m)
 						if i == liar {
@@ -140,7 +140,7 @@ func TestSlowClaimInSeveralStores(t *testing.T) {
 						if fails && r.IntN(3) == 0 {
 							b = losing{m, r.IntN(2) == 0}
 						}
-						seen = append(seen, quorum.Store{Bucket: b})
+						seen = append(seen, quorum.Backend{Bucket: b})
 					}
 					err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, peer))
 					won = won || err == nil
@@ -165,13 +165,13 @@ func TestReadClaimOfTheMajority(t *testing.T) {
 	if err := snapshot.New(stores[0], "", "").Claim(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
-	seen := []quorum.Store{{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"}}
+	seen := []quorum.Backend{{Bucket: losing{newMemory(), false}, Name: "0"}, {Bucket: stores[1], Name: "1"}, {Bucket: stores[2], Name: "2"}}
 	if err := snapshot.New(quorum.New(seen, 2), "", "").Claim(ctx, claimed(7, 2)); err != nil {
 		t.Fatal(err)
 	}
 	seen[0].Bucket = stores[0]
 	a := snapshot.New(quorum.New(seen, 2), "", "")
-	list := must[[]snapshot.Item](t)(a.List(ctx, [16]byte{}))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, [16]byte{}))
 	if c, err := a.ReadClaim(ctx, list[0]); err != nil || c.Nonce != claimed(7, 2).Nonce {
 		t.Errorf("%+v, %v", c, err)
 	}
@@ -185,7 +185,7 @@ func TestDamagedClaims(t *testing.T) {
 	if err := a.Claim(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
-	item := must[[]snapshot.Item](t)(a.List(ctx, cluster))[0]
+	item := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))[0]
 	good := m.objects[item.Name]
 	for i := range good {
 		bad := append([]byte(nil), good...)
@@ -201,14 +201,14 @@ func TestDamagedClaims(t *testing.T) {
 }
 
 // A claim that no reader would accept is not stored.
-func TestClaimsThatCannotBe(t *testing.T) {
+func TestInvalidClaimsAreRejected(t *testing.T) {
 	t.Parallel()
-	for name, change := range map[string]func(*snapshot.Claimed){
-		"no cluster":     func(c *snapshot.Claimed) { c.Cluster = [16]byte{} },
-		"no incarnation": func(c *snapshot.Claimed) { c.Incarnation = 0 },
-		"a long peer":    func(c *snapshot.Claimed) { c.By = strings.Repeat("x", 65) },
-		"too many peers": func(c *snapshot.Claimed) { c.Peers = slices.Repeat(c.Peers, 51) },
-		"too long":       func(c *snapshot.Claimed) { c.Peers = []string{strings.Repeat("x", 64<<10)} },
+	for name, change := range map[string]func(*snapshot.IncarnationClaim){
+		"no cluster":     func(c *snapshot.IncarnationClaim) { c.Cluster = [16]byte{} },
+		"no incarnation": func(c *snapshot.IncarnationClaim) { c.Incarnation = 0 },
+		"a long peer":    func(c *snapshot.IncarnationClaim) { c.By = strings.Repeat("x", 65) },
+		"too many peers": func(c *snapshot.IncarnationClaim) { c.Peers = slices.Repeat(c.Peers, 51) },
+		"too long":       func(c *snapshot.IncarnationClaim) { c.Peers = []string{strings.Repeat("x", 64<<10)} },
 	} {
 		m, c := newMemory(), claimed(7, 1)
 		change(&c)
@@ -218,16 +218,16 @@ func TestClaimsThatCannotBe(t *testing.T) {
 	}
 }
 
-func TestWhereClaimsCanBe(t *testing.T) {
+func TestClaimsNeedConditionalPut(t *testing.T) {
 	t.Parallel()
-	if err := snapshot.New(newMemory(), "", "").CanClaim(ctx); !errors.Is(err, snapshot.ErrNotExclusive) {
+	if err := snapshot.New(newMemory(), "", "").CheckClaimSupport(ctx); !errors.Is(err, snapshot.ErrNoConditionalPut) {
 		t.Error(err)
 	}
 	d, err := snapshot.NewDirectory(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := snapshot.New(d, "", "").CanClaim(ctx); err != nil {
+	if err := snapshot.New(d, "", "").CheckClaimSupport(ctx); err != nil {
 		t.Error(err)
 	}
 }
@@ -241,7 +241,7 @@ func TestForgedClaims(t *testing.T) {
 	if err := a.Claim(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
-	item := must[[]snapshot.Item](t)(a.List(ctx, cluster))[0]
+	item := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))[0]
 	const magic = 16
 	head := m.objects[item.Name]
 	head = head[:magic+4+binary.BigEndian.Uint32(head[magic:])]

@@ -7,86 +7,86 @@ import (
 )
 
 const (
-	// lookEvery is the time between two readings of the commit index, and so about the greatest
+	// sampleInterval is the time between two readings of the commit index, and so about the greatest
 	// error of Behind.
-	lookEvery = 250 * time.Millisecond
-	// maxSightings bounds the number of stored readings.
-	maxSightings = 4096
+	sampleInterval = 250 * time.Millisecond
+	// maxSamples bounds the number of stored readings.
+	maxSamples = 4096
 )
 
-// Commits records the commit index over time, because the log itself has no times. From this it
-// computes the age of the oldest change that an archive lacks. Every peer runs a Commits all the
+// CommitTracker records the commit index over time, because the log itself has no times. From this it
+// computes the age of the oldest change that an archive lacks. Every peer runs a CommitTracker all the
 // time, so that it has the data when it starts to ship. It is safe for concurrent use.
-type Commits struct {
+type CommitTracker struct {
 	committed func() uint64
 	now       func() time.Time
 
-	mu        sync.Mutex
-	sightings []sighting // sorted by index and time
+	mu      sync.Mutex
+	samples []commitSample // sorted by index and time
 }
 
-// sighting means that at the time last, at most index was committed.
-type sighting struct {
-	index uint64
-	last  time.Time
+// commitSample means that at the time last, at most index was committed.
+type commitSample struct {
+	index    uint64
+	lastSeen time.Time
 }
 
-// NewCommits returns a Commits. committed returns the current commit index, as far as this peer
+// NewCommitTracker returns a Commits. committed returns the current commit index, as far as this peer
 // knows.
-func NewCommits(committed func() uint64, now func() time.Time) *Commits {
-	c := &Commits{committed: committed, now: now}
-	c.look()
+func NewCommitTracker(committed func() uint64, now func() time.Time) *CommitTracker {
+	c := &CommitTracker{committed: committed, now: now}
+	c.sample()
 	return c
 }
 
 // Run reads the commit index regularly until ctx ends.
-func (c *Commits) Run(ctx context.Context) {
-	t := time.NewTicker(lookEvery)
+func (c *CommitTracker) Run(ctx context.Context) {
+	t := time.NewTicker(sampleInterval)
 	defer t.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-t.C:
-			c.look()
+			c.sample()
 		}
 	}
 }
 
-func (c *Commits) look() {
+func (c *CommitTracker) sample() {
 	// In this order, so that at time now at most index was committed.
 	now, index := c.now(), c.committed()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if n := len(c.sightings); n > 0 && c.sightings[n-1].index >= index {
-		c.sightings[n-1].last = now
+	if n := len(c.samples); n > 0 && c.samples[n-1].index >= index {
+		c.samples[n-1].lastSeen = now
 		return
 	}
 	// Dropping readings makes changes look older, never younger.
-	if len(c.sightings) == maxSightings {
-		kept := c.sightings[:0]
-		for i := 0; i < maxSightings; i += 2 {
-			kept = append(kept, c.sightings[i])
+	if len(c.samples) == maxSamples {
+		kept := c.samples[:0]
+		for i := 0; i < maxSamples; i += 2 {
+			kept = append(kept, c.samples[i])
 		}
-		c.sightings = kept
+		c.samples = kept
 	}
-	c.sightings = append(c.sightings, sighting{index, now})
+	c.samples = append(c.samples, commitSample{index, now})
 }
 
-// Behind returns the greatest possible age of the oldest change after an index, or 0 if there is no
-// such change. The age is at most the time since NewCommits.
-func (c *Commits) Behind(index uint64) time.Duration {
+// Lag returns the greatest possible age of the oldest change after an index, or 0 if there is no
+// such change. The age is at most the time since NewCommitTracker.
+func (c *CommitTracker) Lag(index uint64) time.Duration {
 	if c.committed() <= index {
 		return 0
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	since := c.sightings[0].last
-	for _, s := range c.sightings {
+	since := c.samples[0].lastSeen
+	for _, s := range c.samples {
 		if s.index > index {
 			break
 		}
-		since = s.last
+		since = s.lastSeen
 	}
 	return max(c.now().Sub(since), 1)
 }

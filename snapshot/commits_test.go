@@ -11,12 +11,12 @@ import (
 
 // Behind never returns less than the true age of a change. While no reading was dropped, it is too
 // high by at most one reading.
-func TestCommits(t *testing.T) {
+func TestCommitTrackerReportsLag(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		now, committed := time.Unix(0, 0), uint64(rapid.IntRange(0, 5).Draw(t, "at first"))
 		started := now
-		c := snapshot.NewCommits(func() uint64 { return committed }, func() time.Time { return now })
+		c := snapshot.NewCommitTracker(func() uint64 { return committed }, func() time.Time { return now })
 		when := map[uint64]time.Time{} // time of each commit
 		steps := rapid.SampledFrom([]int{50, 20000}).Draw(t, "steps")
 		seed := rapid.Uint64().Draw(t, "seed")
@@ -31,7 +31,7 @@ func TestCommits(t *testing.T) {
 			c.Look()
 		}
 		for index := first; index <= committed; index++ {
-			got, want := c.Behind(index), time.Duration(0)
+			got, want := c.Lag(index), time.Duration(0)
 			if index < committed {
 				want = now.Sub(when[index+1])
 			}

@@ -34,8 +34,8 @@ func NewDirectory(root string) (*Directory, error) {
 // String implements Bucket.
 func (d *Directory) String() string { return "file://" + d.root }
 
-// file returns the path of an object. Names that begin with a dot are reserved for temporary files.
-func (d *Directory) file(name string) (string, error) {
+// pathOf returns the path of an object. Names that begin with a dot are reserved for temporary files.
+func (d *Directory) pathOf(name string) (string, error) {
 	if err := CheckName(name); err != nil {
 		return "", err
 	}
@@ -44,7 +44,7 @@ func (d *Directory) file(name string) (string, error) {
 
 // Create implements Bucket.
 func (d *Directory) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
-	place, err := d.file(name)
+	place, err := d.pathOf(name)
 	if err != nil {
 		return err
 	}
@@ -53,11 +53,11 @@ func (d *Directory) Create(ctx context.Context, name string, size int64, body io
 	}
 	dir := filepath.Dir(place)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return unavailable(err)
+		return wrapFSError(err)
 	}
 	temp, err := os.CreateTemp(dir, ".new-*")
 	if err != nil {
-		return unavailable(err)
+		return wrapFSError(err)
 	}
 	defer os.Remove(temp.Name())
 	n, err := io.Copy(temp, contextReader{ctx, body})
@@ -68,16 +68,16 @@ func (d *Directory) Create(ctx context.Context, name string, size int64, body io
 		err = d.sync(temp)
 	}
 	if err = errors.Join(err, temp.Close()); err != nil {
-		return unavailable(err)
+		return wrapFSError(err)
 	}
 	if err := os.Link(temp.Name(), place); errors.Is(err, fs.ErrExist) {
 		return ErrExists
 	} else if err != nil {
-		return unavailable(err)
+		return wrapFSError(err)
 	}
 	for ; ; dir = filepath.Dir(dir) { // each of these directories may be new
 		if err := d.syncDir(dir); err != nil {
-			return unavailable(err)
+			return wrapFSError(err)
 		}
 		if dir == d.root || !strings.HasPrefix(dir, d.root) {
 			return nil
@@ -105,7 +105,7 @@ func (d *Directory) syncDir(dir string) error {
 	return errors.Join(d.sync(f), f.Close())
 }
 
-func unavailable(err error) error {
+func wrapFSError(err error) error {
 	if errors.Is(err, fs.ErrPermission) {
 		return fmt.Errorf("%w: %w", ErrForbidden, err)
 	}
@@ -114,7 +114,7 @@ func unavailable(err error) error {
 
 // Open implements Bucket.
 func (d *Directory) Open(_ context.Context, name string) (io.ReadCloser, Object, error) {
-	place, err := d.file(name)
+	place, err := d.pathOf(name)
 	if err != nil {
 		return nil, Object{}, err
 	}
@@ -123,7 +123,7 @@ func (d *Directory) Open(_ context.Context, name string) (io.ReadCloser, Object,
 		return nil, Object{}, ErrNotFound
 	}
 	if err != nil {
-		return nil, Object{}, unavailable(err)
+		return nil, Object{}, wrapFSError(err)
 	}
 	info, err := file.Stat()
 	if err == nil && !info.Mode().IsRegular() {
@@ -162,7 +162,7 @@ func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Ob
 			return err
 		})
 		if err != nil {
-			yield(Object{}, unavailable(err))
+			yield(Object{}, wrapFSError(err))
 			return
 		}
 		slices.Sort(names)
@@ -172,7 +172,7 @@ func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Ob
 			case errors.Is(err, fs.ErrNotExist):
 				continue
 			case err != nil:
-				yield(Object{}, unavailable(err))
+				yield(Object{}, wrapFSError(err))
 				return
 			}
 			if !yield(Object{name, info.Size(), info.ModTime()}, nil) {
@@ -184,12 +184,12 @@ func (d *Directory) List(ctx context.Context, prefix, after string) iter.Seq2[Ob
 
 // Delete implements Bucket.
 func (d *Directory) Delete(_ context.Context, name string) error {
-	place, err := d.file(name)
+	place, err := d.pathOf(name)
 	if err != nil {
 		return err
 	}
 	if err := os.Remove(place); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return unavailable(err)
+		return wrapFSError(err)
 	}
 	return nil
 }

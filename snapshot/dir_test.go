@@ -108,7 +108,7 @@ func TestDirectoryHasOneWinner(t *testing.T) {
 }
 
 // Create reports success only for an object that is there. The log behind it is deleted later.
-func TestDirectoryThatTakesNoFile(t *testing.T) {
+func TestUnwritableDirectoryFails(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
 	for dir, meanwhile := range map[string]func() error{

@@ -12,7 +12,7 @@
 //
 // Numbers have 20 digits, so the order of the names is that of the log. The tag is a MAC of the name
 // under the archive key (name.go). Readers that have the keys ignore a name without a valid tag
-// (examine.go). An incarnation is a number that rises whenever a cluster is restored or recovered.
+// (verify.go). An incarnation is a number that rises whenever a cluster is restored or recovered.
 //
 // Each object begins with a readable header: the cluster, the part of its log, the time, and the
 // peer that wrote it. After the header comes a stream that is encrypted under the keyring's archive

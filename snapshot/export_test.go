@@ -2,10 +2,10 @@ package snapshot
 
 import "os"
 
-const LookEvery = lookEvery
+const LookEvery = sampleInterval
 
 // Look reads the commit index once, as Run does regularly.
-func (c *Commits) Look() { c.look() }
+func (c *CommitTracker) Look() { c.sample() }
 
 // OnSync replaces fsync by f.
 func (d *Directory) OnSync(f func(*os.File) error) { d.sync = f }

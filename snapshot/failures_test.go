@@ -79,7 +79,7 @@ func (f *faulty) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 	return f.memory.List(ctx, prefix, after)
 }
 
-func (f *faulty) Distrust(string, error) {}
+func (f *faulty) MarkCorrupt(string, error) {}
 
 func (f *faulty) Committed(context.Context) (uint64, error) {
 	return f.committed(), f.call("Committed")
@@ -141,8 +141,8 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 	t.Parallel()
 	spool, filled := t.TempDir(), newMemory()
 	plain := snapshot.New(filled, "p", spool)
-	list := []snapshot.Item{putSnapshot(t, plain, 1, 10, "state"), putSegment(t, plain, 1, 11, 12),
-		must[snapshot.Item](t)(plain.PutKeyring(ctx, head(1, 0, 9), box(1), []byte("keyring")))}
+	list := []snapshot.ObjectInfo{putSnapshot(t, plain, 1, 10, "state"), putSegment(t, plain, 1, 11, 12),
+		must[snapshot.ObjectInfo](t)(plain.PutKeyring(ctx, head(1, 0, 9), box(1), []byte("keyring")))}
 	var f *faulty
 	var a *snapshot.Archive
 	sealed := func(context.Context) error { return f.call("sealed") }
@@ -155,7 +155,7 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 		"clusters":         func() error { return errOf(a.Clusters(ctx)) },
 		"index at":         func() error { return errOf(a.IndexAt(ctx, list, 0, time.Unix(1700000000, 0))) },
 		"replay": func() error {
-			_, _, err := a.Replay(ctx, snapshot.Plan{Snapshot: list[0], Segments: list[1:2], Last: 12}, f.cipher(), new(sum), nil)
+			_, _, err := a.Replay(ctx, snapshot.RestorePlan{Snapshot: list[0], Segments: list[1:2], Last: 12}, f.cipher(), new(sum), nil)
 			return err
 		},
 		"export": func() error {
@@ -186,7 +186,7 @@ func TestShipperReportsEachFailure(t *testing.T) {
 			f.last = 2
 			plain := snapshot.New(f.memory, "", spool)
 			s := shipper(snapshot.New(f, "", spool), f.log, func(c *snapshot.ShipperConfig) {
-				c.Source, c.Cipher, c.LookEvery = f, f.cipher(), time.Second
+				c.Source, c.Cipher, c.ScanInterval = f, f.cipher(), time.Second
 			})
 			go s.Run(t.Context())
 			synctest.Wait()
@@ -196,8 +196,8 @@ func TestShipperReportsEachFailure(t *testing.T) {
 				synctest.Wait()
 			}
 			status := s.Status()
-			plan, _ := snapshot.MakePlan(must[[]snapshot.Item](t)(plain.List(ctx, cluster)), 0, 0)
-			if (status.Error != "") != (f.failed != "") || status.Shipped != plan.Last || status.Findings.Any() {
+			plan, _ := snapshot.MakePlan(must[[]snapshot.ObjectInfo](t)(plain.List(ctx, cluster)), 0, 0)
+			if (status.Error != "") != (f.failed != "") || status.Shipped != plan.Last || status.Findings.IsNonEmpty() {
 				t.Errorf("with a failure of %q, the archive ends at %d: %+v", f.failed, plan.Last, status)
 			}
 			f.mu.Lock()
@@ -215,10 +215,10 @@ func TestShipperReportsEachFailure(t *testing.T) {
 // mirrored keeps each object in several stores.
 type mirrored struct {
 	snapshot.Bucket
-	copies []snapshot.Copy
+	copies []snapshot.Replica
 }
 
-func (m mirrored) Copies() []snapshot.Copy { return m.copies }
+func (m mirrored) Replicas() []snapshot.Replica { return m.copies }
 
 // One store has an altered copy, one a good copy, and one none. Each of them fails in turn.
 func TestRepairReportsEachFailure(t *testing.T) {
@@ -231,9 +231,9 @@ func TestRepairReportsEachFailure(t *testing.T) {
 			stores := []*faulty{{memory: newMemory()}, {memory: newMemory()}, {memory: newMemory()}}
 			stores[weak] = f
 			stores[0].objects[item.Name], stores[1].objects[item.Name] = good[:len(good)-1], good
-			a := snapshot.New(mirrored{m, []snapshot.Copy{stores[0], stores[1], stores[2]}}, "", spool)
-			lags := must[[]snapshot.Lag](t)(a.Repair(ctx, []snapshot.Item{item}, box(1), 1))
-			reported := slices.ContainsFunc(lags, func(l snapshot.Lag) bool { return errors.Is(l.Err, errStore) })
+			a := snapshot.New(mirrored{m, []snapshot.Replica{stores[0], stores[1], stores[2]}}, "", spool)
+			lags := must[[]snapshot.ReplicaLag](t)(a.Repair(ctx, []snapshot.ObjectInfo{item}, box(1), 1))
+			reported := slices.ContainsFunc(lags, func(l snapshot.ReplicaLag) bool { return errors.Is(l.Err, errStore) })
 			unread := weak == 0 && (f.failed == "Open" || f.failed == "Read") // may not be known as altered
 			if reported != (f.failed != "") && !unread || f.open != 0 {
 				t.Errorf("%q fails at store %d: %+v, %d open readers", f.failed, weak, lags, f.open)

@@ -37,19 +37,19 @@ const forkExpiry = 7 * 24 * time.Hour
 //
 // The times are those in the headers, because a copy of an object has a new time in its store. For
 // unknown objects, the store's time counts too, because nothing protects their headers.
-func (a *Archive) CheckFork(ctx context.Context, ours, unknown []Item) error {
-	newer, others, err := a.activities(ctx, ours, unknown)
+func (a *Archive) CheckFork(ctx context.Context, ours, unknown []ObjectInfo) error {
+	newer, others, err := a.writePeriods(ctx, ours, unknown)
 	if err != nil {
 		return err
 	}
 	for _, older := range others {
 		fork := &ForkError{Older: older.incarnation, Newer: newer.incarnation}
 		switch {
-		case newer.outlived(older):
+		case newer.hasOutlived(older):
 			continue
 		case !newer.first.IsZero() && older.last.After(newer.first):
 			fork.OlderWrote, fork.NewerBegan = older.last, newer.first
-		case older.continued && older.lastStored.After(newer.firstStored):
+		case older.hasUnknownTail && older.lastStored.After(newer.firstStored):
 			fork.OlderWrote, fork.NewerBegan = older.lastStored, newer.firstStored
 		default:
 			continue
@@ -59,12 +59,12 @@ func (a *Archive) CheckFork(ctx context.Context, ours, unknown []Item) error {
 	return nil
 }
 
-// unsuperseded returns the older incarnations of a cluster that may still be in use. ours has its
+// liveIncarnations returns the older incarnations of a cluster that may still be in use. ours has its
 // authentic objects. An incarnation is superseded only if ours has its end, and the newest one has
 // written alone for forkExpiry since.
-func (a *Archive) unsuperseded(ctx context.Context, cluster [16]byte, ours []Item) (map[uint64]bool, error) {
+func (a *Archive) liveIncarnations(ctx context.Context, cluster [16]byte, ours []ObjectInfo) (map[uint64]bool, error) {
 	inUse, newest := map[uint64]bool{}, NewestIncarnation(ours)
-	if !slices.ContainsFunc(ours, func(i Item) bool { return i.Incarnation < newest }) {
+	if !slices.ContainsFunc(ours, func(i ObjectInfo) bool { return i.Incarnation < newest }) {
 		return inUse, nil
 	}
 	all, err := a.List(ctx, cluster)
@@ -75,36 +75,36 @@ func (a *Archive) unsuperseded(ctx context.Context, cluster [16]byte, ours []Ite
 	for _, i := range ours {
 		known[i.Name] = true
 	}
-	newer, others, err := a.activities(ctx, ours, slices.DeleteFunc(all, func(i Item) bool { return known[i.Name] }))
+	newer, others, err := a.writePeriods(ctx, ours, slices.DeleteFunc(all, func(i ObjectInfo) bool { return known[i.Name] }))
 	if err != nil {
 		return nil, err
 	}
 	for _, older := range others {
-		inUse[older.incarnation] = older.continued || !newer.outlived(older)
+		inUse[older.incarnation] = older.hasUnknownTail || !newer.hasOutlived(older)
 	}
 	return inUse, nil
 }
 
-// activity is the period in which an incarnation wrote.
-type activity struct {
+// writePeriod is the period in which an incarnation wrote.
+type writePeriod struct {
 	incarnation             uint64
 	first, last             time.Time // by the clocks of its peers; zero if no header is readable
 	firstStored, lastStored time.Time // by the store's clock
-	continued               bool      // unknown objects follow its authentic ones
+	hasUnknownTail          bool      // unknown objects follow its authentic ones
 }
 
-// outlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
+// hasOutlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
 // the store must agree on that.
-func (p activity) outlived(older activity) bool {
+func (p writePeriod) hasOutlived(older writePeriod) bool {
 	return p.last.Sub(older.last) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
 }
 
-// activities returns the activity of the newest incarnation in ours, and those of all older ones in
+// writePeriods returns the activity of the newest incarnation in ours, and those of all older ones in
 // descending order. It reads nothing if there is no older one.
-func (a *Archive) activities(ctx context.Context, ours, unknown []Item) (newer activity, others []activity, err error) {
+func (a *Archive) writePeriods(ctx context.Context, ours, unknown []ObjectInfo) (newer writePeriod, others []writePeriod, err error) {
 	newest := NewestIncarnation(ours)
-	counts := func(i Item) bool { return i.Kind != Claim && i.Kind != Audit }
-	authentic, tails := map[uint64][]Item{}, map[uint64][]Item{}
+	counts := func(i ObjectInfo) bool { return i.Kind != KindClaim && i.Kind != KindAudit }
+	authentic, tails := map[uint64][]ObjectInfo{}, map[uint64][]ObjectInfo{}
 	ends := map[uint64]uint64{} // last authentic index of each incarnation up to the newest
 	for _, i := range ours {
 		if counts(i) && i.Incarnation <= newest {
@@ -123,45 +123,45 @@ func (a *Archive) activities(ctx context.Context, ours, unknown []Item) (newer a
 		return newer, nil, nil
 	}
 	own := authentic[newest]
-	newer, err = a.activityOf(ctx, newest, own,
-		slices.Concat(ofEachKind(own, slices.MinFunc), ofEachKind(own, slices.MaxFunc)))
+	newer, err = a.writePeriodOf(ctx, newest, own,
+		slices.Concat(pickPerKind(own, slices.MinFunc), pickPerKind(own, slices.MaxFunc)))
 	if err != nil {
 		return newer, nil, err
 	}
 	for _, n := range slices.Backward(older[:len(older)-1]) {
-		last := ofEachKind(authentic[n], slices.MaxFunc)
-		period, err := a.activityOf(ctx, n, slices.Concat(last, tails[n]),
-			slices.Concat(last, ofEachKind(tails[n], slices.MaxFunc)))
+		last := pickPerKind(authentic[n], slices.MaxFunc)
+		period, err := a.writePeriodOf(ctx, n, slices.Concat(last, tails[n]),
+			slices.Concat(last, pickPerKind(tails[n], slices.MaxFunc)))
 		if err != nil {
 			return newer, nil, err
 		}
-		period.continued = len(tails[n]) > 0
+		period.hasUnknownTail = len(tails[n]) > 0
 		others = append(others, period)
 	}
 	return newer, others, nil
 }
 
-// ofEachKind returns the object of each kind that choose selects by position.
-func ofEachKind(list []Item, choose func([]Item, func(x, y Item) int) Item) (chosen []Item) {
-	kinds := map[Kind][]Item{}
+// pickPerKind returns the object of each kind that choose selects by position.
+func pickPerKind(list []ObjectInfo, choose func([]ObjectInfo, func(x, y ObjectInfo) int) ObjectInfo) (chosen []ObjectInfo) {
+	kinds := map[Kind][]ObjectInfo{}
 	for _, i := range list {
 		kinds[i.Kind] = append(kinds[i.Kind], i)
 	}
 	for _, items := range kinds {
-		chosen = append(chosen, choose(items, position))
+		chosen = append(chosen, choose(items, comparePosition))
 	}
 	return chosen
 }
 
-// activityOf takes the store's times from stored, which must not be empty, and the peers' times from the
+// writePeriodOf takes the store's times from stored, which must not be empty, and the peers' times from the
 // headers of the objects in read. It skips those that are damaged or gone.
-func (a *Archive) activityOf(ctx context.Context, incarnation uint64, stored, read []Item) (activity, error) {
-	byTime := func(x, y Item) int { return x.Modified.Compare(y.Modified) }
-	period := activity{incarnation: incarnation,
+func (a *Archive) writePeriodOf(ctx context.Context, incarnation uint64, stored, read []ObjectInfo) (writePeriod, error) {
+	byTime := func(x, y ObjectInfo) int { return x.Modified.Compare(y.Modified) }
+	period := writePeriod{incarnation: incarnation,
 		firstStored: slices.MinFunc(stored, byTime).Modified, lastStored: slices.MaxFunc(stored, byTime).Modified}
 	for _, i := range read {
-		h, err := a.Head(ctx, i)
-		if isAltered(err) || errors.Is(err, ErrNotFound) {
+		h, err := a.ReadHeader(ctx, i)
+		if isCorrupt(err) || errors.Is(err, ErrNotFound) {
 			continue
 		}
 		if err != nil {
@@ -187,10 +187,10 @@ func (a *Archive) HigherIncarnation(ctx context.Context, cluster [16]byte, above
 			return 0, fmt.Errorf("listing %s: %w", a, err)
 		}
 		item, ok := ParseName(o.Name[len(a.prefix):])
-		if !ok || item.Kind == Claim || item.Incarnation <= above {
+		if !ok || item.Kind == KindClaim || item.Incarnation <= above {
 			continue
 		}
-		switch named, err := item.named(c); {
+		switch named, err := item.hasValidTag(c); {
 		case err != nil:
 			return 0, err
 		case named:

@@ -43,7 +43,7 @@ func TestCheckFork(t *testing.T) {
 				t.Fatal(err)
 			}
 			a := snapshot.New(dir, "", "")
-			var list []snapshot.Item
+			var list []snapshot.ObjectInfo
 			for n, w := range c.writes {
 				h := snapshot.Header{Cluster: [16]byte{1}, Incarnation: uint64(w.incarnation), Last: uint64(n + 1),
 					Peer: "a", Created: time.Date(2030, 1, 1, w.hour, 0, 0, 0, time.UTC)}
@@ -55,7 +55,7 @@ func TestCheckFork(t *testing.T) {
 					item.Modified = h.Created
 				}
 				// A snapshot makes the incarnation count. This one is gone, which must not hide the rest.
-				gone := snapshot.Item{Kind: snapshot.Snapshot, Incarnation: h.Incarnation}
+				gone := snapshot.ObjectInfo{Kind: snapshot.KindSnapshot, Incarnation: h.Incarnation}
 				gone.Name = "gone"
 				list = append(list, item, gone)
 			}
@@ -101,7 +101,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 			}
 			a := snapshot.New(dir, "", "")
 			at := func(hour int) time.Time { return time.Date(2030, 1, 1, hour, 0, 0, 0, time.UTC) }
-			var ours, unknown []snapshot.Item
+			var ours, unknown []snapshot.ObjectInfo
 			verified := map[string]bool{}
 			for _, w := range append([]write{{1, 5, 0, 0, false}, {1, 10, 1, 1, false}, {2, 100, 5, 5, false}}, c.writes...) {
 				h := snapshot.Header{Cluster: [16]byte{1}, Incarnation: w.incarnation, Last: w.index, Level: 1,
@@ -120,7 +120,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 				t.Errorf("got %v, want a fork: %t", err, c.fork)
 			}
 			_, drop, err := a.Retain(t.Context(), ours, snapshot.Retention{Minimum: 1}, verified)
-			older := func(i snapshot.Item) bool { return i.Incarnation == 1 }
+			older := func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }
 			if err != nil || slices.ContainsFunc(drop, older) != c.deletes {
 				t.Errorf("retention drops %v, %v", drop, err)
 			}

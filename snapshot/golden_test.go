@@ -34,7 +34,7 @@ func (open) Open(r io.Reader, context []byte) io.Reader {
 	return &lateReader{open: func() ([]byte, error) {
 		b, err := io.ReadAll(r)
 		if err == nil && !bytes.HasPrefix(b, context) {
-			err = snapshot.ErrDamaged
+			err = snapshot.ErrCorrupt
 		}
 		return bytes.TrimPrefix(b, context), err
 	}}
@@ -58,12 +58,12 @@ func writeGolden(t testing.TB, a *snapshot.Archive) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	must[snapshot.Item](t)(a.PutSegment(ctx, head(7, 11, 20), open{}, entriesOf(11, 20), nil))
-	must[snapshot.Item](t)(a.PutKeyring(ctx, head(7, 0, 12), open{}, []byte("sealed keyring")))
+	must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, head(7, 11, 20), open{}, entriesOf(11, 20), nil))
+	must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(7, 0, 12), open{}, []byte("sealed keyring")))
 	if err := a.Claim(ctx, claimed(7, 1)); err != nil {
 		t.Fatal(err)
 	}
-	must[snapshot.Item](t)(putAudit(a, open{}, 7, "nexus-1", 21, 30))
+	must[snapshot.ObjectInfo](t)(putAudit(a, open{}, 7, "nexus-1", 21, 30))
 }
 
 // Check the bytes of each kind of object, and that they can be read.
@@ -88,13 +88,13 @@ func TestGolden(t *testing.T) {
 		}
 	}
 	a := snapshot.New(stored, "", t.TempDir())
-	for _, item := range must[[]snapshot.Item](t)(a.List(ctx, cluster)) {
-		h := must[snapshot.Header](t)(a.Head(ctx, item))
+	for _, item := range must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)) {
+		h := must[snapshot.Header](t)(a.ReadHeader(ctx, item))
 		want := head(7, 0, item.Last)
 		want.Kind = item.Kind
 		got := ""
 		switch item.Kind {
-		case snapshot.Snapshot:
+		case snapshot.KindSnapshot:
 			want.Data, want.All, want.Previous = [32]byte{1, 2, 3}, [32]byte{4, 5, 6}, [32]byte{7, 8, 9}
 			err := a.ReadSnapshot(ctx, item, open{}, func(_ snapshot.Header, r io.Reader) error {
 				b, err := io.ReadAll(r)
@@ -104,7 +104,7 @@ func TestGolden(t *testing.T) {
 			if err != nil || got != "the state" {
 				t.Errorf("%q, %v", got, err)
 			}
-		case snapshot.Segment:
+		case snapshot.KindSegment:
 			want.First = 11
 			var list []snapshot.LogEntry
 			_, err := a.ReadSegment(ctx, item, open{}, func(e snapshot.LogEntry) error {
@@ -116,17 +116,17 @@ func TestGolden(t *testing.T) {
 			}) {
 				t.Errorf("%v, %v", list, err)
 			}
-		case snapshot.Claim:
+		case snapshot.KindClaim:
 			want.Last, want.Term, want.Level = 0, 0, 0
 			if c, err := a.ReadClaim(ctx, item); err != nil || !reflect.DeepEqual(c, claimed(7, 1)) {
 				t.Errorf("%+v, %v", c, err)
 			}
-		case snapshot.Audit:
+		case snapshot.KindAudit:
 			want.First, want.Term, want.Level = 21, 0, 0
 			if got, err := readAudit(a, item, open{}); err != nil || got != "records 21 to 30" {
 				t.Errorf("%q, %v", got, err)
 			}
-		case snapshot.Keyring:
+		case snapshot.KindKeyring:
 			if _, b, err := a.ReadKeyring(ctx, item); err != nil || string(b) != "sealed keyring" {
 				t.Errorf("%q, %v", b, err)
 			}
@@ -152,7 +152,7 @@ func FuzzObject(f *testing.F) {
 	m := newMemory()
 	a := snapshot.New(m, "", f.TempDir())
 	writeGolden(f, a)
-	items := must[[]snapshot.Item](f)(a.List(ctx, cluster))
+	items := must[[]snapshot.ObjectInfo](f)(a.List(ctx, cluster))
 	for _, b := range m.objects {
 		f.Add(b)
 	}
@@ -161,12 +161,12 @@ func FuzzObject(f *testing.F) {
 		for _, item := range items {
 			var err error
 			switch item.Kind {
-			case snapshot.Snapshot:
+			case snapshot.KindSnapshot:
 				err = a.ReadSnapshot(ctx, item, open{}, func(_ snapshot.Header, r io.Reader) error {
 					_, err := io.Copy(io.Discard, r)
 					return err
 				})
-			case snapshot.Segment:
+			case snapshot.KindSegment:
 				last := uint64(0)
 				_, err = a.ReadSegment(ctx, item, open{}, func(e snapshot.LogEntry) error {
 					if e.Index <= last || e.Index < item.First || e.Index > item.Last {
@@ -175,14 +175,14 @@ func FuzzObject(f *testing.F) {
 					last = e.Index
 					return nil
 				})
-			case snapshot.Claim:
+			case snapshot.KindClaim:
 				_, err = a.ReadClaim(ctx, item)
-			case snapshot.Audit:
+			case snapshot.KindAudit:
 				_, err = readAudit(a, item, open{})
-			case snapshot.Keyring:
+			case snapshot.KindKeyring:
 				_, _, err = a.ReadKeyring(ctx, item)
 			}
-			if err != nil && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrForeign) && !errors.Is(err, snapshot.ErrDamaged) {
+			if err != nil && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrHeaderMismatch) && !errors.Is(err, snapshot.ErrCorrupt) {
 				t.Errorf("%s: %v", item.Kind, err)
 			}
 		}

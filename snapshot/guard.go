@@ -5,37 +5,37 @@ import (
 	"io"
 )
 
-// Guard returns a Bucket that calls mayWrite before each request that could change b. If mayWrite
+// WithWriteGuard returns a Bucket that calls mayWrite before each request that could change b. If mayWrite
 // returns an error, the request fails with it and does not reach b. Reading is not affected.
-func Guard(b Bucket, mayWrite func() error) Bucket { return guarded{b, mayWrite} }
+func WithWriteGuard(b Bucket, mayWrite func() error) Bucket { return guardedBucket{b, mayWrite} }
 
-type guarded struct {
+type guardedBucket struct {
 	Bucket
 	mayWrite func() error
 }
 
-func (g guarded) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
+func (g guardedBucket) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
 	if err := g.mayWrite(); err != nil {
 		return err
 	}
 	return g.Bucket.Create(ctx, name, size, body)
 }
 
-func (g guarded) Delete(ctx context.Context, name string) error {
+func (g guardedBucket) Delete(ctx context.Context, name string) error {
 	if err := g.mayWrite(); err != nil {
 		return err
 	}
 	return g.Bucket.Delete(ctx, name)
 }
 
-// Exclusive implements the interface Exclusive. It counts as a write, because it may store probes.
-func (g guarded) Exclusive(ctx context.Context, prefix string) error {
+// CheckExclusiveCreate implements the interface CheckExclusiveCreate. It counts as a write, because it may store probes.
+func (g guardedBucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
 	if err := g.mayWrite(); err != nil {
 		return err
 	}
-	b, ok := g.Bucket.(Exclusive)
+	b, ok := g.Bucket.(ExclusiveCreator)
 	if !ok {
-		return ErrNotExclusive
+		return ErrNoConditionalPut
 	}
-	return b.Exclusive(ctx, prefix)
+	return b.CheckExclusiveCreate(ctx, prefix)
 }

@@ -15,13 +15,13 @@ func TestGuardStopsEveryChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	var refusal error
-	ctx, b := t.Context(), snapshot.Guard(dir, func() error { return refusal })
+	ctx, b := t.Context(), snapshot.WithWriteGuard(dir, func() error { return refusal })
 	if err := b.Create(ctx, "a", 1, strings.NewReader("x")); err != nil {
 		t.Fatal(err)
 	}
 	refusal = errors.New("read only")
 	for what, err := range map[string]error{"create": b.Create(ctx, "b", 1, strings.NewReader("x")),
-		"delete": b.Delete(ctx, "a"), "probe": snapshot.New(b, "", "").CanClaim(ctx)} {
+		"delete": b.Delete(ctx, "a"), "probe": snapshot.New(b, "", "").CheckClaimSupport(ctx)} {
 		if !errors.Is(err, refusal) {
 			t.Errorf("%s: %v", what, err)
 		}

@@ -14,7 +14,7 @@ import (
 )
 
 // Headers with an impossible value in any field are refused.
-func TestHeadersThatCannotBe(t *testing.T) {
+func TestInvalidHeadersAreRejected(t *testing.T) {
 	t.Parallel()
 	hash := make([]byte, 32)
 	kinds := map[string]*archivepb.Header{
@@ -65,9 +65,9 @@ func TestHeadersThatCannotBe(t *testing.T) {
 			c.do(h)
 			body := must[[]byte](t)(proto.Marshal(h))
 			object := binary.BigEndian.AppendUint32([]byte("spike-ha arc\x00\x01\r\n"), uint32(len(body)))
-			place := must[snapshot.Item](t)(itemOf(name))
+			place := must[snapshot.ObjectInfo](t)(itemOf(name))
 			m.objects[place.Name] = append(object, body...)
-			if _, err := a.Head(ctx, place); (c.what == "good") != (err == nil) || err != nil && !errors.Is(err, snapshot.ErrFormat) {
+			if _, err := a.ReadHeader(ctx, place); (c.what == "good") != (err == nil) || err != nil && !errors.Is(err, snapshot.ErrFormat) {
 				t.Errorf("%s with %s: %v", name, c.what, err)
 			}
 		}
@@ -82,14 +82,14 @@ func TestObjectsOfAnotherFormat(t *testing.T) {
 	item := putSegment(t, a, 1, 11, 20)
 	for i := range 16 {
 		m.objects[item.Name][i] ^= 2
-		if h, err := a.Head(ctx, item); !errors.Is(err, snapshot.ErrFormat) {
+		if h, err := a.ReadHeader(ctx, item); !errors.Is(err, snapshot.ErrFormat) {
 			t.Errorf("byte %d: %+v, %v", i, h, err)
 		}
 		m.objects[item.Name][i] ^= 2
 	}
 }
 
-func itemOf(rest string) (snapshot.Item, error) {
+func itemOf(rest string) (snapshot.ObjectInfo, error) {
 	if rest != "claim" {
 		rest += anyTag
 	}
@@ -107,7 +107,7 @@ func TestIndexAtNeedsTheStore(t *testing.T) {
 	a := snapshot.New(m, "", t.TempDir())
 	putSnapshot(t, a, 1, 10, "state")
 	putSegment(t, a, 1, 11, 20)
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	clear(m.objects)
 	if index, err := a.IndexAt(ctx, list, 0, time.Now()); !errors.Is(err, snapshot.ErrNotFound) {
 		t.Errorf("index %d, %v", index, err)
@@ -118,20 +118,20 @@ func TestEachPartOfANameMustFitTheHeader(t *testing.T) {
 	t.Parallel()
 	a := snapshot.New(newMemory(), "", t.TempDir())
 	state, segment := putSnapshot(t, a, 1, 10, ""), putSegment(t, a, 1, 11, 20)
-	records := must[snapshot.Item](t)(putAudit(a, box(1), 1, "nexus-1", 1, 1))
+	records := must[snapshot.ObjectInfo](t)(putAudit(a, box(1), 1, "nexus-1", 1, 1))
 	for name, c := range map[string]struct {
-		item   snapshot.Item
-		change func(*snapshot.Item)
+		item   snapshot.ObjectInfo
+		change func(*snapshot.ObjectInfo)
 	}{
-		"term":         {state, func(i *snapshot.Item) { i.Term++ }},
-		"kind":         {state, func(i *snapshot.Item) { i.Kind = snapshot.Keyring }},
-		"cluster":      {state, func(i *snapshot.Item) { i.Cluster[15]++ }},
-		"first index":  {segment, func(i *snapshot.Item) { i.First++ }},
-		"last index":   {segment, func(i *snapshot.Item) { i.Last++ }},
-		"first record": {records, func(i *snapshot.Item) { i.First++ }},
+		"term":         {state, func(i *snapshot.ObjectInfo) { i.Term++ }},
+		"kind":         {state, func(i *snapshot.ObjectInfo) { i.Kind = snapshot.KindKeyring }},
+		"cluster":      {state, func(i *snapshot.ObjectInfo) { i.Cluster[15]++ }},
+		"first index":  {segment, func(i *snapshot.ObjectInfo) { i.First++ }},
+		"last index":   {segment, func(i *snapshot.ObjectInfo) { i.Last++ }},
+		"first record": {records, func(i *snapshot.ObjectInfo) { i.First++ }},
 	} {
 		c.change(&c.item)
-		if _, err := a.Head(ctx, c.item); !errors.Is(err, snapshot.ErrForeign) {
+		if _, err := a.ReadHeader(ctx, c.item); !errors.Is(err, snapshot.ErrHeaderMismatch) {
 			t.Errorf("another %s: %v", name, err)
 		}
 	}

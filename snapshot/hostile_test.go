@@ -23,9 +23,9 @@ func plant(m *memory, kind, name string, content []byte) {
 }
 
 // ours returns the objects that a reader believes, and what it passes over.
-func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.Item, snapshot.Findings) {
+func ours(t *testing.T, a *snapshot.Archive, committed uint64) ([]snapshot.ObjectInfo, snapshot.Findings) {
 	t.Helper()
-	list, findings, err := snapshot.Examine(must[[]snapshot.Item](t)(a.List(ctx, cluster)), box(1), 1, committed)
+	list, findings, err := snapshot.VerifyNames(must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster)), box(1), 1, committed)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,7 +48,7 @@ func restores(t *testing.T, a *snapshot.Archive, last uint64) {
 
 // A writer without keys adds objects to the bucket: a snapshot far ahead, the next segments, and a
 // keyring. Shipping goes on from the true end, and says what it has found.
-func TestForgedNamesAreNotBelieved(t *testing.T) {
+func TestForgedNamesAreIgnored(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := newMemory()
@@ -122,7 +122,7 @@ func TestTakenNames(t *testing.T) {
 
 // The end of the archive is deleted. The shipper notices at its next look, or the next one when it
 // begins, and ships the end again.
-func TestMissingEnd(t *testing.T) {
+func TestDeletedTailIsShippedAgain(t *testing.T) {
 	t.Parallel()
 	for _, successor := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -140,14 +140,14 @@ func TestMissingEnd(t *testing.T) {
 			l.grow(4)
 			time.Sleep(2 * time.Second)
 			list, _ := ours(t, a, 11)
-			end := list[slices.IndexFunc(list, func(i snapshot.Item) bool { return i.Kind == snapshot.Segment && i.Last == 11 })]
+			end := list[slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSegment && i.Last == 11 })]
 			if err := m.Delete(ctx, end.Name); err != nil {
 				t.Fatal(err)
 			}
 			if successor {
 				cancel()
 				synctest.Wait()
-				s = shipper(a, l, func(c *snapshot.ShipperConfig) { c.Known = func() uint64 { return 11 } })
+				s = shipper(a, l, func(c *snapshot.ShipperConfig) { c.KnownShippedIndex = func() uint64 { return 11 } })
 				run, cancel = context.WithCancel(t.Context())
 				defer cancel()
 				go s.Run(run)
@@ -175,7 +175,7 @@ func TestListThatFails(t *testing.T) {
 		m := newMemory()
 		l := &log{keyring: "k"}
 		l.grow(7)
-		s := shipper(snapshot.New(unlisted{m}, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) { c.Known = func() uint64 { return 7 } })
+		s := shipper(snapshot.New(unlisted{m}, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) { c.KnownShippedIndex = func() uint64 { return 7 } })
 		run, cancel := context.WithCancel(t.Context())
 		go s.Run(run)
 		time.Sleep(time.Minute)
@@ -200,19 +200,19 @@ func TestWhatCountsAsStored(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
 	a := snapshot.New(m, "", t.TempDir())
-	put := func() (snapshot.Item, error) {
+	put := func() (snapshot.ObjectInfo, error) {
 		item, _, err := a.PutSnapshot(ctx, head(1, 0, 5), box(1), func(w io.Writer) error {
 			_, err := io.WriteString(w, "state")
 			return err
 		}, nil)
 		return item, err
 	}
-	first := must[snapshot.Item](t)(put())
+	first := must[snapshot.ObjectInfo](t)(put())
 	if again, err := put(); again.Name != first.Name || err == nil {
 		t.Errorf("again: %s, %v", again.Name, err)
 	}
 	m.objects[first.Name] = m.objects[first.Name][:40]
-	second := must[snapshot.Item](t)(put())
+	second := must[snapshot.ObjectInfo](t)(put())
 	if again, err := put(); second.Name == first.Name || again.Name != second.Name || err == nil {
 		t.Errorf("after it was cut: %s, then %s, %v", second.Name, again.Name, err)
 	}
@@ -250,7 +250,7 @@ func TestTakenNameThatCannotBeRead(t *testing.T) {
 	t.Parallel()
 	for read, want := range map[error]error{
 		snapshot.ErrForbidden: snapshot.ErrExists, snapshot.ErrNotFound: snapshot.ErrNotFound,
-		snapshot.ErrDamaged: nil, snapshot.ErrForeign: nil,
+		snapshot.ErrCorrupt: nil, snapshot.ErrHeaderMismatch: nil,
 	} {
 		a := snapshot.New(&unreadable{memory: newMemory(), err: read}, "", "")
 		putSegment(t, a, 1, 1, 1)
@@ -262,10 +262,10 @@ func TestTakenNameThatCannotBeRead(t *testing.T) {
 
 func TestOneFindingIsReported(t *testing.T) {
 	t.Parallel()
-	one := []snapshot.Item{{Object: snapshot.Object{Name: "x"}}}
+	one := []snapshot.ObjectInfo{{Object: snapshot.Object{Name: "x"}}}
 	for _, f := range []snapshot.Findings{{Forged: one}, {Ahead: one}, {Altered: one}} {
-		if text := f.String(); !f.Any() || !strings.HasPrefix(text, "1 ") {
-			t.Error(f.Any(), text)
+		if text := f.String(); !f.IsNonEmpty() || !strings.HasPrefix(text, "1 ") {
+			t.Error(f.IsNonEmpty(), text)
 		}
 	}
 }

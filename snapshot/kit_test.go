@@ -132,7 +132,7 @@ func (k box) Open(r io.Reader, context []byte) io.Reader {
 		}
 		plain, err := k.aead().Open(nil, nil, b, context)
 		if err != nil {
-			return nil, snapshot.ErrDamaged
+			return nil, snapshot.ErrCorrupt
 		}
 		return plain, nil
 	}}
@@ -155,7 +155,7 @@ func tagOf(key byte, name string) []byte {
 const anyTag = "-00000000000000000000000000000000"
 
 // untagged returns the names of the items without their tags.
-func untagged(list []snapshot.Item) (names []string) {
+func untagged(list []snapshot.ObjectInfo) (names []string) {
 	for _, i := range list {
 		names = append(names, i.Name[:len(i.Name)-len(anyTag)])
 	}
@@ -163,10 +163,10 @@ func untagged(list []snapshot.Item) (names []string) {
 }
 
 // newestKeyring returns the newest keyring in a list.
-func newestKeyring(list []snapshot.Item) (snapshot.Item, error) {
+func newestKeyring(list []snapshot.ObjectInfo) (snapshot.ObjectInfo, error) {
 	rings, err := snapshot.Keyrings(list)
 	if err != nil {
-		return snapshot.Item{}, err
+		return snapshot.ObjectInfo{}, err
 	}
 	return rings[0], nil
 }

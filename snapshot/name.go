@@ -14,13 +14,13 @@ import (
 //
 // The attempt is 0, unless the previous attempt found another object under its name.
 const (
-	macSize     = 15
-	maxAttempts = 16
+	macSize         = 15
+	maxNameAttempts = 16
 )
 
-// Item describes one object by its name. Examine tells which names are those of the cluster, and
+// ObjectInfo describes one object by its name. Examine tells which names are those of the cluster, and
 // only the object itself can prove its content.
-type Item struct {
+type ObjectInfo struct {
 	Object
 	Kind        Kind
 	Cluster     [16]byte
@@ -31,16 +31,16 @@ type Item struct {
 	Attempt     uint8  // number of earlier names whose objects were not that of the cluster
 }
 
-// peerForm matches the names of peers that can have objects of their own. Other peers' names begin
+// peerNamePattern matches the names of peers that can have objects of their own. Other peers' names begin
 // with a dot, which no object's name may contain at the start of a segment.
-var peerForm = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}$`)
+var peerNamePattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}$`)
 
-var nameForm = regexp.MustCompile(`^v1/([0-9a-f]{32})/([0-9]{20})/(?:(claim)|(?:(snapshot)/([0-9]{20})-([0-9]{20})|(log)/([0-9]{20})-([0-9]{20})|(keyring)/([0-9]{20})-([0-9a-f]{8})|(audit)/([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})/([0-9]{20})-([0-9]{20}))-([0-9a-f]{2})[0-9a-f]{30})$`)
+var archiveNamePattern = regexp.MustCompile(`^v1/([0-9a-f]{32})/([0-9]{20})/(?:(claim)|(?:(snapshot)/([0-9]{20})-([0-9]{20})|(log)/([0-9]{20})-([0-9]{20})|(keyring)/([0-9]{20})-([0-9a-f]{8})|(audit)/([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})/([0-9]{20})-([0-9]{20}))-([0-9a-f]{2})[0-9a-f]{30})$`)
 
 // ParseName parses the name of an object, without the bucket's prefix. It returns false for any
 // other name.
-func ParseName(name string) (e Item, ok bool) {
-	m := nameForm.FindStringSubmatch(name)
+func ParseName(name string) (e ObjectInfo, ok bool) {
+	m := archiveNamePattern.FindStringSubmatch(name)
 	if m == nil {
 		return e, false
 	}
@@ -59,22 +59,22 @@ func ParseName(name string) (e Item, ok bool) {
 	e.Incarnation = number(m[2])
 	switch {
 	case m[3] != "":
-		e.Kind = Claim
+		e.Kind = KindClaim
 		return e, ok && e.Incarnation > 0
 	case m[4] != "":
-		e.Kind, e.Last, e.Term = Snapshot, number(m[5]), number(m[6])
+		e.Kind, e.Last, e.Term = KindSnapshot, number(m[5]), number(m[6])
 	case m[7] != "":
-		e.Kind, e.First, e.Last = Segment, number(m[8]), number(m[9])
+		e.Kind, e.First, e.Last = KindSegment, number(m[8]), number(m[9])
 		ok = ok && e.First > 0 && e.First <= e.Last
 	case m[10] != "":
-		e.Kind, e.Last = Keyring, number(m[11])
+		e.Kind, e.Last = KindKeyring, number(m[11])
 	default:
-		e.Kind, e.Peer, e.First, e.Last = Audit, m[14], number(m[15]), number(m[16])
+		e.Kind, e.Peer, e.First, e.Last = KindAudit, m[14], number(m[15]), number(m[16])
 		ok = ok && e.First > 0 && e.First <= e.Last
 	}
 	attempt, err := strconv.ParseUint(m[17], 16, 8)
 	e.Attempt = uint8(attempt)
-	ok = ok && err == nil && attempt < maxAttempts
+	ok = ok && err == nil && attempt < maxNameAttempts
 	return e, ok && e.Incarnation > 0
 }
 
@@ -86,42 +86,42 @@ func prefixOf(cluster [16]byte, incarnation uint64) string {
 	return fmt.Sprintf("v1/%x/%020d/", cluster, incarnation)
 }
 
-// base returns the name of the object with this header, without its tag.
-func (h Header) base(body []byte) string {
+// baseName returns the name of the object with this header, without its tag.
+func (h Header) baseName(body []byte) string {
 	place := prefixOf(h.Cluster, h.Incarnation) + string(h.Kind) + "/"
 	switch h.Kind {
-	case Snapshot:
+	case KindSnapshot:
 		return fmt.Sprintf("%s%020d-%020d", place, h.Last, h.Term)
-	case Segment:
+	case KindSegment:
 		return fmt.Sprintf("%s%020d-%020d", place, h.First, h.Last)
-	case Audit:
+	case KindAudit:
 		return fmt.Sprintf("%s%s/%020d-%020d", place, h.Peer, h.First, h.Last)
 	}
 	return fmt.Sprintf("%s%020d-%x", place, h.Last, sha256Of(body)[:4])
 }
 
-// itemOf returns the name of the object with this header, for an attempt to store it. Error: that of
+// objectInfo returns the name of the object with this header, for an attempt to store it. Error: that of
 // the Cipher, or ErrFormat.
-func (h Header) itemOf(body []byte, attempt uint8, c Cipher) (Item, error) {
-	name := fmt.Sprintf("%s-%02x", h.base(body), attempt)
+func (h Header) objectInfo(body []byte, attempt uint8, c Cipher) (ObjectInfo, error) {
+	name := fmt.Sprintf("%s-%02x", h.baseName(body), attempt)
 	mac, err := c.Tag(name)
 	if err != nil {
-		return Item{}, err
+		return ObjectInfo{}, err
 	}
 	name += hex.EncodeToString(mac[:macSize])
 	item, ok := ParseName(name)
 	if !ok {
-		return Item{}, fmt.Errorf("%w: %s", ErrFormat, name)
+		return ObjectInfo{}, fmt.Errorf("%w: %s", ErrFormat, name)
 	}
 	return item, nil
 }
 
-// untagged returns the name without its tag.
-func (e Item) untagged() string { return e.Name[:max(len(e.Name)-len("-")-2-2*macSize, 0)] }
+// nameWithoutTag returns the name without its tag.
+func (e ObjectInfo) nameWithoutTag() string { return e.Name[:max(len(e.Name)-len("-")-2-2*macSize, 0)] }
 
-// named reports whether the cluster gave the object its name. A claim has any writer's.
-func (e Item) named(c Cipher) (bool, error) {
-	if e.Kind == Claim {
+// hasValidTag reports whether the cluster gave the object its name. A claim has any writer's.
+func (e ObjectInfo) hasValidTag(c Cipher) (bool, error) {
+	if e.Kind == KindClaim {
 		return true, nil
 	}
 	signed := len(e.Name) - 2*macSize
@@ -132,18 +132,18 @@ func (e Item) named(c Cipher) (bool, error) {
 	return c.IsTag(e.Name[:signed], mac)
 }
 
-// fits reports whether the header matches the name of the object.
-func (h Header) fits(e Item) bool {
+// matchesName reports whether the header matches the name of the object.
+func (h Header) matchesName(e ObjectInfo) bool {
 	switch h.Kind {
-	case Snapshot:
+	case KindSnapshot:
 		if h.Term != e.Term {
 			return false
 		}
-	case Segment:
+	case KindSegment:
 		if h.First != e.First {
 			return false
 		}
-	case Audit:
+	case KindAudit:
 		if h.First != e.First || h.Peer != e.Peer {
 			return false
 		}

@@ -22,21 +22,21 @@ import (
 // of the other objects is a stream of the Cipher. Its context is the SHA-256 of everything before
 // the body.
 const (
-	magic     = "spike-ha arc\x00\x01\r\n"
-	maxHeader = 4 << 10
+	magic          = "spike-ha arc\x00\x01\r\n"
+	maxHeaderBytes = 4 << 10
 )
 
 var (
 	// ErrFormat means that the bytes are not a complete archive object that this release knows.
 	ErrFormat = errors.New("snapshot: this is no archive of SPIKE HA, or not a whole one")
-	// ErrForeign means that the cluster, incarnation, kind or range in the object's header does not
+	// ErrHeaderMismatch means that the cluster, incarnation, kind or range in the object's header does not
 	// match its name.
-	ErrForeign = errors.New("snapshot: the object is not what its place says")
-	// ErrTaken means that other objects have all names under which the cluster could store one.
-	ErrTaken = errors.New("snapshot: objects that are not the cluster's have its names: find out what writes to the bucket")
-	// ErrDamaged means that the object does not decrypt. It was altered or damaged, or is under
+	ErrHeaderMismatch = errors.New("snapshot: the object is not what its place says")
+	// ErrNamesTaken means that other objects have all names under which the cluster could store one.
+	ErrNamesTaken = errors.New("snapshot: objects that are not the cluster's have its names: find out what writes to the bucket")
+	// ErrCorrupt means that the object does not decrypt. It was altered or damaged, or is under
 	// another key.
-	ErrDamaged = errors.New("snapshot: the object does not open: it was altered or damaged, or is of another cluster's keys")
+	ErrCorrupt = errors.New("snapshot: the object does not open: it was altered or damaged, or is of another cluster's keys")
 )
 
 // Kind is the type of an object.
@@ -44,15 +44,15 @@ type Kind string
 
 // Kinds of objects.
 const (
-	Snapshot Kind = "snapshot"
-	Segment  Kind = "log"
-	Keyring  Kind = "keyring"
-	Claim    Kind = "claim"
-	Audit    Kind = "audit"
+	KindSnapshot Kind = "snapshot"
+	KindSegment  Kind = "log"
+	KindKeyring  Kind = "keyring"
+	KindClaim    Kind = "claim"
+	KindAudit    Kind = "audit"
 )
 
-var kinds = map[Kind]archivepb.Kind{Snapshot: archivepb.Kind_SNAPSHOT, Segment: archivepb.Kind_SEGMENT, Keyring: archivepb.Kind_KEYRING, Claim: archivepb.Kind_CLAIM,
-	Audit: archivepb.Kind_AUDIT}
+var kinds = map[Kind]archivepb.Kind{KindSnapshot: archivepb.Kind_SNAPSHOT, KindSegment: archivepb.Kind_SEGMENT, KindKeyring: archivepb.Kind_KEYRING, KindClaim: archivepb.Kind_CLAIM,
+	KindAudit: archivepb.Kind_AUDIT}
 
 // Header describes the content of an object. Nothing in it is secret.
 type Header struct {
@@ -75,7 +75,7 @@ type Header struct {
 func (h Header) encode() ([]byte, error) {
 	pb := &archivepb.Header{Kind: kinds[h.Kind], ClusterId: h.Cluster[:], Incarnation: h.Incarnation, First: h.First, Last: h.Last, Term: h.Term,
 		Level: h.Level, Peer: h.Peer, Created: h.Created.UnixNano(), Unconfirmed: h.Unconfirmed}
-	if h.Kind == Snapshot {
+	if h.Kind == KindSnapshot {
 		pb.DataHash, pb.AllHash = h.Data[:], h.All[:]
 		if h.Previous != [32]byte{} {
 			pb.Previous = h.Previous[:]
@@ -85,7 +85,7 @@ func (h Header) encode() ([]byte, error) {
 		return nil, err
 	}
 	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(pb)
-	if err != nil || len(body) > maxHeader {
+	if err != nil || len(body) > maxHeaderBytes {
 		return nil, fmt.Errorf("%w: a header of %d bytes", ErrFormat, len(body))
 	}
 	b := append([]byte(magic), 0, 0, 0, 0)
@@ -113,7 +113,7 @@ func checkHeader(h *archivepb.Header) error {
 	case archivepb.Kind_CLAIM:
 		ok = ok && h.First == 0 && h.Last == 0 && hashes(0, h.DataHash, h.AllHash, h.Previous)
 	case archivepb.Kind_AUDIT:
-		ok = ok && h.First > 0 && h.First <= h.Last && h.Term == 0 && h.Level == 0 && peerForm.MatchString(h.Peer) && hashes(0, h.DataHash, h.AllHash, h.Previous)
+		ok = ok && h.First > 0 && h.First <= h.Last && h.Term == 0 && h.Level == 0 && peerNamePattern.MatchString(h.Peer) && hashes(0, h.DataHash, h.AllHash, h.Previous)
 	default:
 		ok = false
 	}
@@ -128,15 +128,15 @@ func checkHeader(h *archivepb.Header) error {
 func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 	raw = make([]byte, len(magic)+4)
 	if _, err := io.ReadFull(r, raw); err != nil || string(raw[:len(magic)]) != magic {
-		return h, nil, formatOr(err)
+		return h, nil, eofAsFormatError(err)
 	}
 	n := binary.BigEndian.Uint32(raw[len(magic):])
-	if n > maxHeader {
+	if n > maxHeaderBytes {
 		return h, nil, ErrFormat
 	}
 	body := make([]byte, n)
 	if _, err := io.ReadFull(r, body); err != nil {
-		return h, nil, formatOr(err)
+		return h, nil, eofAsFormatError(err)
 	}
 	pb := new(archivepb.Header)
 	if proto.Unmarshal(body, pb) != nil {
@@ -159,15 +159,15 @@ func readHeader(r io.Reader) (h Header, raw []byte, err error) {
 	return h, append(raw, body...), nil
 }
 
-// formatOr returns ErrFormat if the data ended too early, and otherwise err.
-func formatOr(err error) error {
+// eofAsFormatError returns ErrFormat if the data ended too early, and otherwise err.
+func eofAsFormatError(err error) error {
 	if err == nil || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return ErrFormat
 	}
 	return err
 }
 
-func context256(raw []byte) []byte {
+func cipherContext(raw []byte) []byte {
 	sum := sha256.Sum256(raw)
 	return sum[:]
 }

@@ -12,12 +12,12 @@ import (
 )
 
 var (
-	// ErrNothing means that the archive has no snapshot from which the restore could begin.
-	ErrNothing = errors.New("snapshot: the archive holds no snapshot to begin with")
+	// ErrNoSnapshot means that the archive has no snapshot from which the restore could begin.
+	ErrNoSnapshot = errors.New("snapshot: the archive holds no snapshot to begin with")
 	// ErrNoKeyring means that the archive has no keyring, so no other object can be decrypted.
 	ErrNoKeyring = errors.New("snapshot: the archive holds no keyring")
-	// ErrTimes means that objects have wrong or unconfirmed dates, so that a time selects no certain state.
-	ErrTimes = errors.New("snapshot: the times in the archive are not reliable; give an index instead")
+	// ErrUnreliableTimes means that objects have wrong or unconfirmed dates, so that a time selects no certain state.
+	ErrUnreliableTimes = errors.New("snapshot: the times in the archive are not reliable; give an index instead")
 )
 
 // GapError reports that the log in the archive does not reach the requested index.
@@ -35,8 +35,8 @@ func (e *GapError) Error() string {
 
 // List lists the objects of a cluster, or of all clusters if cluster is zero, in the order of their
 // names. It skips objects that do not belong to an archive. Anyone who can write to the bucket can
-// have made the names: see Examine.
-func (a *Archive) List(ctx context.Context, cluster [16]byte) ([]Item, error) {
+// have made the names: see VerifyNames.
+func (a *Archive) List(ctx context.Context, cluster [16]byte) ([]ObjectInfo, error) {
 	prefix := "v1/"
 	if cluster != [16]byte{} {
 		prefix = prefixOf(cluster, 0)
@@ -66,8 +66,8 @@ func (a *Archive) Clusters(ctx context.Context) (list [][16]byte, err error) {
 	}
 }
 
-func (a *Archive) list(ctx context.Context, prefix, after string) ([]Item, error) {
-	var list []Item
+func (a *Archive) list(ctx context.Context, prefix, after string) ([]ObjectInfo, error) {
+	var list []ObjectInfo
 	if after != "" {
 		after = a.prefix + after
 	}
@@ -80,21 +80,21 @@ func (a *Archive) list(ctx context.Context, prefix, after string) ([]Item, error
 			list = append(list, item)
 		}
 	}
-	slices.SortFunc(list, func(x, y Item) int { return cmp.Compare(x.Name, y.Name) })
+	slices.SortFunc(list, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
 	return list, nil
 }
 
-// Plan is the sequence of objects that leads to a state: a snapshot, and the segments after it.
-type Plan struct {
-	Snapshot Item
-	Segments []Item
+// RestorePlan is the sequence of objects that leads to a state: a snapshot, and the segments after it.
+type RestorePlan struct {
+	Snapshot ObjectInfo
+	Segments []ObjectInfo
 	Last     uint64 // index of the state; later commands in the last segment are skipped
 }
 
 // NewestIncarnation returns the highest incarnation that has a snapshot, or 0.
-func NewestIncarnation(list []Item) (newest uint64) {
+func NewestIncarnation(list []ObjectInfo) (newest uint64) {
 	for _, i := range list {
-		if i.Kind == Snapshot {
+		if i.Kind == KindSnapshot {
 			newest = max(newest, i.Incarnation)
 		}
 	}
@@ -104,45 +104,45 @@ func NewestIncarnation(list []Item) (newest uint64) {
 // Keyrings returns the keyring objects of all incarnations, the newest first. The first one that
 // opens, and whose name is the cluster's, opens all objects, except those under keys that an operator
 // has pruned. Error: ErrNoKeyring.
-func Keyrings(list []Item) (rings []Item, err error) {
+func Keyrings(list []ObjectInfo) (rings []ObjectInfo, err error) {
 	for _, i := range list {
-		if i.Kind == Keyring {
+		if i.Kind == KindKeyring {
 			rings = append(rings, i)
 		}
 	}
 	if len(rings) == 0 {
 		return nil, ErrNoKeyring
 	}
-	slices.SortStableFunc(rings, func(x, y Item) int { return -position(x, y) })
+	slices.SortStableFunc(rings, func(x, y ObjectInfo) int { return -comparePosition(x, y) })
 	return rings, nil
 }
 
 // MakePlan returns the plan for the state after index in an incarnation. It begins with the newest
 // snapshot that is not later. An incarnation of 0 means the newest one. An index of 0 means the end
-// of the archive. Errors: ErrNothing, *GapError.
-func MakePlan(list []Item, incarnation, index uint64) (Plan, error) {
+// of the archive. Errors: ErrNoSnapshot, *GapError.
+func MakePlan(list []ObjectInfo, incarnation, index uint64) (RestorePlan, error) {
 	if incarnation == 0 {
 		incarnation = NewestIncarnation(list)
 	}
-	var plan Plan
+	var plan RestorePlan
 	for _, i := range list {
-		if i.Kind == Snapshot && i.Incarnation == incarnation && (index == 0 || i.Last <= index) && (plan.Snapshot.Name == "" || i.Last > plan.Snapshot.Last) {
+		if i.Kind == KindSnapshot && i.Incarnation == incarnation && (index == 0 || i.Last <= index) && (plan.Snapshot.Name == "" || i.Last > plan.Snapshot.Last) {
 			plan.Snapshot = i
 		}
 	}
 	if plan.Snapshot.Name == "" {
-		return plan, fmt.Errorf("%w (incarnation %d, index %d)", ErrNothing, incarnation, index)
+		return plan, fmt.Errorf("%w (incarnation %d, index %d)", ErrNoSnapshot, incarnation, index)
 	}
 	plan.Last = plan.Snapshot.Last
-	var segments []Item
+	var segments []ObjectInfo
 	for _, i := range list {
-		if i.Kind == Segment && i.Incarnation == incarnation && i.Last > plan.Last {
+		if i.Kind == KindSegment && i.Incarnation == incarnation && i.Last > plan.Last {
 			segments = append(segments, i)
 		}
 	}
-	slices.SortFunc(segments, func(x, y Item) int { return cmp.Compare(x.First, y.First) })
+	slices.SortFunc(segments, func(x, y ObjectInfo) int { return cmp.Compare(x.First, y.First) })
 	for at := 0; index == 0 || plan.Last < index; {
-		var best Item // the longest of the segments that continue from here
+		var best ObjectInfo // the longest of the segments that continue from here
 		for ; at < len(segments) && segments[at].First <= plan.Last+1; at++ {
 			if segments[at].Last > best.Last {
 				best = segments[at]
@@ -163,11 +163,11 @@ func MakePlan(list []Item, incarnation, index uint64) (Plan, error) {
 	return plan, nil
 }
 
-// Through returns the index that the log reaches from a snapshot without a gap.
-func Through(list []Item, s Item) uint64 {
-	only := []Item{s}
+// LastContiguousIndex returns the index that the log reaches from a snapshot without a gap.
+func LastContiguousIndex(list []ObjectInfo, s ObjectInfo) uint64 {
+	only := []ObjectInfo{s}
 	for _, i := range list {
-		if i.Kind == Segment {
+		if i.Kind == KindSegment {
 			only = append(only, i)
 		}
 	}
@@ -177,21 +177,21 @@ func Through(list []Item, s Item) uint64 {
 
 // IndexAt returns the highest index of an incarnation that the archive had at the given time, by
 // the time of the cluster. It checks the result against the times of the store. An incarnation of 0
-// means the newest one. Errors: ErrNothing, ErrTimes, those of Bucket.
-func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, when time.Time) (uint64, error) {
+// means the newest one. Errors: ErrNoSnapshot, ErrUnreliableTimes, those of Bucket.
+func (a *Archive) IndexAt(ctx context.Context, list []ObjectInfo, incarnation uint64, when time.Time) (uint64, error) {
 	if incarnation == 0 {
 		incarnation = NewestIncarnation(list)
 	}
-	var objects []Item
+	var objects []ObjectInfo
 	for _, i := range list {
-		if (i.Kind == Snapshot || i.Kind == Segment) && i.Incarnation == incarnation {
+		if (i.Kind == KindSnapshot || i.Kind == KindSegment) && i.Incarnation == incarnation {
 			objects = append(objects, i)
 		}
 	}
-	slices.SortStableFunc(objects, func(x, y Item) int {
+	slices.SortStableFunc(objects, func(x, y ObjectInfo) int {
 		return cmp.Or(cmp.Compare(x.Last, y.Last), x.Modified.Compare(y.Modified))
 	})
-	at, err := a.countUntil(ctx, objects, when)
+	at, err := a.countCreatedUntil(ctx, objects, when)
 	if err == nil {
 		err = a.checkTimes(ctx, objects, at, when)
 	}
@@ -199,14 +199,14 @@ func (a *Archive) IndexAt(ctx context.Context, list []Item, incarnation uint64, 
 	case err != nil:
 		return 0, err
 	case at == 0:
-		return 0, fmt.Errorf("%w (of %s or before)", ErrNothing, when.Format(time.RFC3339))
+		return 0, fmt.Errorf("%w (of %s or before)", ErrNoSnapshot, when.Format(time.RFC3339))
 	}
 	return objects[at-1].Last, nil
 }
 
-// countUntil returns the number of objects that were made until when. It searches by confirmed dates only,
-// and returns ErrTimes if the state at that time depends on an object with another date.
-func (a *Archive) countUntil(ctx context.Context, objects []Item, when time.Time) (int, error) {
+// countCreatedUntil returns the number of objects that were made until when. It searches by confirmed dates only,
+// and returns ErrUnreliableTimes if the state at that time depends on an object with another date.
+func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, when time.Time) (int, error) {
 	// objects[:low] are until when, objects[high:later] are unconfirmed, and objects[later:] are after when.
 	low, high, later := 0, len(objects), len(objects)
 	for low < high {
@@ -214,7 +214,7 @@ func (a *Archive) countUntil(ctx context.Context, objects []Item, when time.Time
 		at, h := middle, Header{}
 		for ; at < high; at++ {
 			var err error
-			if h, err = a.Head(ctx, objects[at]); err != nil {
+			if h, err = a.ReadHeader(ctx, objects[at]); err != nil {
 				return 0, err
 			}
 			if !h.Unconfirmed {
@@ -232,7 +232,7 @@ func (a *Archive) countUntil(ctx context.Context, objects []Item, when time.Time
 	}
 	if later > low && (low == 0 || objects[later-1].Last > objects[low-1].Last) {
 		return 0, fmt.Errorf("%w (no majority of the voters confirmed the dates of indexes %d to %d)",
-			ErrTimes, cmp.Or(objects[low].First, objects[low].Last), objects[later-1].Last)
+			ErrUnreliableTimes, cmp.Or(objects[low].First, objects[low].Last), objects[later-1].Last)
 	}
 	return low, nil
 }
@@ -240,28 +240,28 @@ func (a *Archive) countUntil(ctx context.Context, objects []Item, when time.Time
 // maxStoreSkew is the largest difference between the clocks of a store and a cluster that is ignored.
 const maxStoreSkew = time.Minute
 
-// checkTimes returns ErrTimes unless objects[:at] can be those that were made until when.
-func (a *Archive) checkTimes(ctx context.Context, objects []Item, at int, when time.Time) error {
+// checkTimes returns ErrUnreliableTimes unless objects[:at] can be those that were made until when.
+func (a *Archive) checkTimes(ctx context.Context, objects []ObjectInfo, at int, when time.Time) error {
 	early, late := when.Add(-maxStoreSkew), when.Add(maxStoreSkew)
 	for _, item := range objects[at:] {
 		if !item.Modified.IsZero() && item.Modified.Before(early) {
-			return fmt.Errorf("%w (the store had index %d before that time)", ErrTimes, item.Last)
+			return fmt.Errorf("%w (the store had index %d before that time)", ErrUnreliableTimes, item.Last)
 		}
 	}
 	// A store also has late times for objects that were copied into it. So only a header proves disorder.
-	first := slices.IndexFunc(objects[:at], func(i Item) bool { return i.Modified.After(late) })
+	first := slices.IndexFunc(objects[:at], func(i ObjectInfo) bool { return i.Modified.After(late) })
 	if first < 0 || objects[first].Last == objects[at-1].Last {
 		return nil
 	}
-	h, err := a.Head(ctx, objects[first])
+	h, err := a.ReadHeader(ctx, objects[first])
 	if err == nil && !h.Unconfirmed && h.Created.After(late) {
-		err = fmt.Errorf("%w (index %d is dated after index %d)", ErrTimes, h.Last, objects[at-1].Last)
+		err = fmt.Errorf("%w (index %d is dated after index %d)", ErrUnreliableTimes, h.Last, objects[at-1].Last)
 	}
 	return err
 }
 
-// Machine is a state machine that Replay applies a plan to.
-type Machine interface {
+// StateMachine is a state machine that Replay applies a plan to.
+type StateMachine interface {
 	// Restore reads the state of a snapshot, and checks that it is the one that the header
 	// describes.
 	Restore(h Header, r io.Reader) error
@@ -272,9 +272,9 @@ type Machine interface {
 // Replay applies a plan to m: first the snapshot, and then each later entry up to plan.Last, once.
 // It returns the header of the snapshot and the number of entries. Errors: those of ReadSnapshot
 // and ReadSegment.
-func (a *Archive) Replay(ctx context.Context, plan Plan, c Cipher, m Machine, progress func(Item)) (h Header, entries int, err error) {
+func (a *Archive) Replay(ctx context.Context, plan RestorePlan, c Cipher, m StateMachine, progress func(ObjectInfo)) (h Header, entries int, err error) {
 	if progress == nil {
-		progress = func(Item) {}
+		progress = func(ObjectInfo) {}
 	}
 	err = a.ReadSnapshot(ctx, plan.Snapshot, c, func(head Header, r io.Reader) error {
 		h = head

@@ -40,19 +40,19 @@ var DefaultRetention = Retention{Hourly: 24, Daily: 7, Weekly: 5, Monthly: 12, M
 //
 // A stale list has fewer objects, so less is deleted. An object that may be deleted now would not
 // be kept by a later call. So it does not matter how often Retain is used.
-func Retain(list []Item, policy Retention, verified map[string]bool) (keep, drop []Item) {
-	clusters := map[[16]byte][]Item{}
+func Retain(list []ObjectInfo, policy Retention, verified map[string]bool) (keep, drop []ObjectInfo) {
+	clusters := map[[16]byte][]ObjectInfo{}
 	for _, i := range list {
 		clusters[i.Cluster] = append(clusters[i.Cluster], i)
 	}
 	stays := map[string]bool{}
 	for _, items := range clusters {
-		newShelf(items, verified).retain(policy, stays)
+		newInventory(items, verified).retain(policy, stays)
 	}
 	for _, i := range list {
 		// A claim keeps other peers from beginning its incarnation again. Audit logs are kept
 		// permanently.
-		if stays[i.Name] || i.Kind == Claim || i.Kind == Audit {
+		if stays[i.Name] || i.Kind == KindClaim || i.Kind == KindAudit {
 			keep = append(keep, i)
 		} else {
 			drop = append(drop, i)
@@ -67,8 +67,8 @@ func Retain(list []Item, policy Retention, verified map[string]bool) (keep, drop
 //
 // It also keeps all objects of an older incarnation, unless that is proven to be superseded: no object
 // outside list continues it, and the newest incarnation has written alone for seven days since.
-func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
-	verified map[string]bool) (keep, drop []Item, err error) {
+func (a *Archive) Retain(ctx context.Context, list []ObjectInfo, policy Retention,
+	verified map[string]bool) (keep, drop []ObjectInfo, err error) {
 	keep, unwanted, err := a.retainByBothClocks(ctx, list, policy, verified)
 	if err != nil {
 		return nil, nil, err
@@ -76,8 +76,8 @@ func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
 	inUse := map[[16]byte]map[uint64]bool{} // by cluster and incarnation
 	for _, item := range unwanted {
 		if inUse[item.Cluster] == nil {
-			ours := slices.DeleteFunc(slices.Clone(list), func(i Item) bool { return i.Cluster != item.Cluster })
-			if inUse[item.Cluster], err = a.unsuperseded(ctx, item.Cluster, ours); err != nil {
+			ours := slices.DeleteFunc(slices.Clone(list), func(i ObjectInfo) bool { return i.Cluster != item.Cluster })
+			if inUse[item.Cluster], err = a.liveIncarnations(ctx, item.Cluster, ours); err != nil {
 				return nil, nil, err
 			}
 		}
@@ -87,22 +87,22 @@ func (a *Archive) Retain(ctx context.Context, list []Item, policy Retention,
 			drop = append(drop, item)
 		}
 	}
-	slices.SortFunc(keep, func(x, y Item) int { return cmp.Compare(x.Name, y.Name) })
+	slices.SortFunc(keep, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
 	return keep, drop, nil
 }
 
-func (a *Archive) retainByBothClocks(ctx context.Context, list []Item, policy Retention,
-	verified map[string]bool) (keep, drop []Item, err error) {
+func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, policy Retention,
+	verified map[string]bool) (keep, drop []ObjectInfo, err error) {
 	byStore, rest := Retain(list, policy, verified)
 	if len(rest) == 0 || policy == (Retention{Minimum: policy.Minimum}) { // other times would change nothing
 		return byStore, rest, nil
 	}
 	dated := slices.Clone(list)
 	for n, item := range dated {
-		if item.Kind != Snapshot {
+		if item.Kind != KindSnapshot {
 			continue
 		}
-		switch h, err := a.Head(ctx, item); {
+		switch h, err := a.ReadHeader(ctx, item); {
 		case err == nil:
 			dated[n].Modified = h.Created
 		case errors.Is(err, ErrUnavailable), errors.Is(err, ErrForbidden), ctx.Err() != nil:
@@ -124,49 +124,49 @@ func (a *Archive) retainByBothClocks(ctx context.Context, list []Item, policy Re
 	return keep, drop, nil
 }
 
-// position defines the order of a cluster's objects.
-func position(x, y Item) int {
+// comparePosition defines the order of a cluster's objects.
+func comparePosition(x, y ObjectInfo) int {
 	return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.Last, y.Last), cmp.Compare(x.Name, y.Name))
 }
 
-// shelf has the objects of one cluster, each kind sorted by position.
-type shelf struct {
-	snapshots, segments, keyrings []Item
+// inventory has the objects of one cluster, each kind sorted by position.
+type inventory struct {
+	snapshots, segments, keyrings []ObjectInfo
 	newest                        uint64 // newest incarnation
 	// Newest verified snapshot of the newest incarnation that has one.
-	proof Item
+	lastVerified ObjectInfo
 }
 
-func newShelf(items []Item, verified map[string]bool) *shelf {
-	s := &shelf{}
-	for _, i := range slices.SortedFunc(slices.Values(items), position) {
+func newInventory(items []ObjectInfo, verified map[string]bool) *inventory {
+	s := &inventory{}
+	for _, i := range slices.SortedFunc(slices.Values(items), comparePosition) {
 		s.newest = max(s.newest, i.Incarnation)
 		switch i.Kind {
-		case Snapshot:
+		case KindSnapshot:
 			s.snapshots = append(s.snapshots, i)
 			if verified[i.Name] {
-				s.proof = i
+				s.lastVerified = i
 			}
-		case Segment:
+		case KindSegment:
 			s.segments = append(s.segments, i)
-		case Keyring:
+		case KindKeyring:
 			s.keyrings = append(s.keyrings, i)
 		}
 	}
 	return s
 }
 
-// open reports whether objects of an incarnation may be deleted.
-func (s *shelf) open(incarnation uint64) bool {
-	return incarnation < s.proof.Incarnation || incarnation == s.proof.Incarnation && incarnation == s.newest
+// canPrune reports whether objects of an incarnation may be deleted.
+func (s *inventory) canPrune(incarnation uint64) bool {
+	return incarnation < s.lastVerified.Incarnation || incarnation == s.lastVerified.Incarnation && incarnation == s.newest
 }
 
 // retain adds the names of the kept objects to stays.
-func (s *shelf) retain(policy Retention, stays map[string]bool) {
-	chosen := policy.choose(s.snapshots)
-	oldest := map[uint64]Item{} // oldest kept snapshot of each incarnation
+func (s *inventory) retain(policy Retention, stays map[string]bool) {
+	chosen := policy.selectSnapshots(s.snapshots)
+	oldest := map[uint64]ObjectInfo{} // oldest kept snapshot of each incarnation
 	for _, i := range s.snapshots {
-		if chosen[i.Name] || i == s.proof || !s.open(i.Incarnation) {
+		if chosen[i.Name] || i == s.lastVerified || !s.canPrune(i.Incarnation) {
 			stays[i.Name] = true
 			if _, there := oldest[i.Incarnation]; !there {
 				oldest[i.Incarnation] = i
@@ -174,54 +174,54 @@ func (s *shelf) retain(policy Retention, stays map[string]bool) {
 		}
 	}
 	for _, i := range s.segments {
-		if from, there := oldest[i.Incarnation]; !s.open(i.Incarnation) || there && i.Last > from.Last {
+		if from, there := oldest[i.Incarnation]; !s.canPrune(i.Incarnation) || there && i.Last > from.Last {
 			stays[i.Name] = true
 		}
 	}
 	for _, from := range oldest {
-		s.closeGaps(from, stays)
+		s.retainGapSnapshots(from, stays)
 	}
 	s.retainKeyrings(stays)
 }
 
-// closeGaps keeps the snapshots that close a gap in the log, if the log continues after them.
-func (s *shelf) closeGaps(from Item, stays map[string]bool) {
-	list := slices.DeleteFunc(slices.Clone(s.segments), func(i Item) bool { return i.Incarnation != from.Incarnation })
-	through := Through(list, from)
+// retainGapSnapshots keeps the snapshots that close a gap in the log, if the log continues after them.
+func (s *inventory) retainGapSnapshots(from ObjectInfo, stays map[string]bool) {
+	list := slices.DeleteFunc(slices.Clone(s.segments), func(i ObjectInfo) bool { return i.Incarnation != from.Incarnation })
+	through := LastContiguousIndex(list, from)
 	for _, i := range s.snapshots {
 		if i.Incarnation != from.Incarnation || i.Last <= through {
 			continue
 		}
-		if through = Through(list, i); through > i.Last {
+		if through = LastContiguousIndex(list, i); through > i.Last {
 			stays[i.Name] = true
 		}
 	}
 }
 
-func (s *shelf) retainKeyrings(stays map[string]bool) {
-	var first Item // oldest kept snapshot
+func (s *inventory) retainKeyrings(stays map[string]bool) {
+	var first ObjectInfo // oldest kept snapshot
 	for _, i := range s.snapshots {
 		if stays[i.Name] {
 			first = i
 			break
 		}
 	}
-	var inForce Item
+	var inForce ObjectInfo
 	for _, k := range s.keyrings {
 		if cmp.Or(cmp.Compare(k.Incarnation, first.Incarnation), cmp.Compare(k.Last, first.Last)) <= 0 {
 			inForce = k
 		}
 	}
 	for _, k := range s.keyrings {
-		if !s.open(k.Incarnation) || cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.Last, inForce.Last)) >= 0 {
+		if !s.canPrune(k.Incarnation) || cmp.Or(cmp.Compare(k.Incarnation, inForce.Incarnation), cmp.Compare(k.Last, inForce.Last)) >= 0 {
 			stays[k.Name] = true
 		}
 	}
 }
 
-// choose returns the names of the snapshots that the policy keeps. The list is sorted by position.
+// selectSnapshots returns the names of the snapshots that the policy keeps. The list is sorted by position.
 // If two incarnations shipped in the same period, the snapshot of the later one is kept.
-func (p Retention) choose(snapshots []Item) map[string]bool {
+func (p Retention) selectSnapshots(snapshots []ObjectInfo) map[string]bool {
 	rules := []struct {
 		count int
 		of    func(time.Time) int
@@ -247,26 +247,26 @@ func (p Retention) choose(snapshots []Item) map[string]bool {
 	return chosen
 }
 
-// Pruned is the result of Prune.
-type Pruned struct {
+// PruneResult is the result of Prune.
+type PruneResult struct {
 	Deleted  int
 	Bytes    int64
-	Retained []Item // objects that the store's retention still protects; a later Prune deletes them
-	Left     int    // objects that are left because of the error
+	Retained []ObjectInfo // objects that the store's retention still protects; a later Prune deletes them
+	Left     int          // objects that are left because of the error
 }
 
-// pruners is the number of concurrent deletions.
-const pruners = 8
+// pruneWorkers is the number of concurrent deletions.
+const pruneWorkers = 8
 
 // Prune deletes the objects in drop: first snapshots, then segments, then keyrings. So if it stops
 // early, each remaining snapshot still has the objects that it needs. It may be repeated at any
 // time. It stops at the first error. Errors: those of Bucket.
-func (a *Archive) Prune(ctx context.Context, drop []Item) (done Pruned, err error) {
+func (a *Archive) Prune(ctx context.Context, drop []ObjectInfo) (done PruneResult, err error) {
 	var mu sync.Mutex // guards done and err
-	for _, kind := range []Kind{Snapshot, Segment, Keyring} {
+	for _, kind := range []Kind{KindSnapshot, KindSegment, KindKeyring} {
 		var wg sync.WaitGroup
-		work := make(chan Item)
-		for range pruners {
+		work := make(chan ObjectInfo)
+		for range pruneWorkers {
 			wg.Go(func() {
 				for i := range work {
 					e := a.bucket.Delete(ctx, a.prefix+i.Name)
@@ -304,6 +304,6 @@ func (a *Archive) Prune(ctx context.Context, drop []Item) (done Pruned, err erro
 		close(work)
 		wg.Wait()
 	}
-	slices.SortFunc(done.Retained, func(x, y Item) int { return cmp.Compare(x.Name, y.Name) })
+	slices.SortFunc(done.Retained, func(x, y ObjectInfo) int { return cmp.Compare(x.Name, y.Name) })
 	return done, err
 }

@@ -16,14 +16,14 @@ import (
 )
 
 // item returns the list entry of an object with this header.
-func item(kind snapshot.Kind, incarnation, first, last uint64, at time.Time) snapshot.Item {
+func item(kind snapshot.Kind, incarnation, first, last uint64, at time.Time) snapshot.ObjectInfo {
 	name := fmt.Sprintf("v1/%x/%020d/%s/", cluster, incarnation, kind)
 	switch kind {
-	case snapshot.Snapshot:
+	case snapshot.KindSnapshot:
 		name += fmt.Sprintf("%020d-%020d", last, 3)
-	case snapshot.Segment:
+	case snapshot.KindSegment:
 		name += fmt.Sprintf("%020d-%020d", first, last)
-	case snapshot.Keyring:
+	case snapshot.KindKeyring:
 		name += fmt.Sprintf("%020d-%08x", last, last)
 	}
 	i, ok := snapshot.ParseName(name + anyTag)
@@ -36,7 +36,7 @@ func item(kind snapshot.Kind, incarnation, first, last uint64, at time.Time) sna
 
 // drawArchive draws a random archive as shippers may leave it: logs of some incarnations, in
 // segments with overlaps and gaps, occasional snapshots, and keyrings.
-func drawArchive(t *rapid.T, incarnations uint64) (list []snapshot.Item) {
+func drawArchive(t *rapid.T, incarnations uint64) (list []snapshot.ObjectInfo) {
 	at := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	for incarnation := uint64(1); incarnation <= incarnations; incarnation++ {
 		index := rapid.Uint64Range(1, 20).Draw(t, "start")
@@ -45,30 +45,30 @@ func drawArchive(t *rapid.T, incarnations uint64) (list []snapshot.Item) {
 			at = at.Add(time.Duration(rapid.IntRange(0, 200).Draw(t, "hours")) * time.Hour / 4)
 			switch rapid.IntRange(0, 9).Draw(t, "what") {
 			case 0, 1, 2:
-				list = append(list, item(snapshot.Snapshot, incarnation, 0, index, at))
+				list = append(list, item(snapshot.KindSnapshot, incarnation, 0, index, at))
 			case 3:
-				list = append(list, item(snapshot.Keyring, incarnation, 0, index, at))
+				list = append(list, item(snapshot.KindKeyring, incarnation, 0, index, at))
 			case 4: // a gap, usually with a snapshot after it
 				index += 3
 				gap = index
 				if rapid.IntRange(0, 4).Draw(t, "closed") > 0 {
-					list = append(list, item(snapshot.Snapshot, incarnation, 0, index, at))
+					list = append(list, item(snapshot.KindSnapshot, incarnation, 0, index, at))
 				}
 			default:
 				first := index + 1 - min(index-gap, rapid.Uint64Range(0, 3).Draw(t, "overlap"))
 				index += rapid.Uint64Range(1, 5).Draw(t, "entries")
-				list = append(list, item(snapshot.Segment, incarnation, first, index, at))
+				list = append(list, item(snapshot.KindSegment, incarnation, first, index, at))
 			}
 		}
 	}
-	slices.SortFunc(list, func(x, y snapshot.Item) int { return strings.Compare(x.Name, y.Name) })
-	return slices.CompactFunc(list, func(x, y snapshot.Item) bool { return x.Name == y.Name })
+	slices.SortFunc(list, func(x, y snapshot.ObjectInfo) int { return strings.Compare(x.Name, y.Name) })
+	return slices.CompactFunc(list, func(x, y snapshot.ObjectInfo) bool { return x.Name == y.Name })
 }
 
-func drawVerified(t *rapid.T, list []snapshot.Item) map[string]bool {
+func drawVerified(t *rapid.T, list []snapshot.ObjectInfo) map[string]bool {
 	verified := map[string]bool{"v1/gone": true}
 	for _, i := range list {
-		if i.Kind == snapshot.Snapshot && rapid.IntRange(0, 3).Draw(t, "verified") == 0 {
+		if i.Kind == snapshot.KindSnapshot && rapid.IntRange(0, 3).Draw(t, "verified") == 0 {
 			verified[i.Name] = true
 		}
 	}
@@ -80,7 +80,7 @@ var drawPolicy = rapid.Custom(func(t *rapid.T) snapshot.Retention {
 	return snapshot.Retention{Hourly: n.Draw(t, "hourly"), Daily: n.Draw(t, "daily"), Weekly: n.Draw(t, "weekly"), Monthly: n.Draw(t, "monthly"), Minimum: n.Draw(t, "minimum")}
 })
 
-func has(list []snapshot.Item) map[string]bool {
+func has(list []snapshot.ObjectInfo) map[string]bool {
 	m := map[string]bool{}
 	for _, i := range list {
 		m[i.Name] = true
@@ -89,7 +89,7 @@ func has(list []snapshot.Item) map[string]bool {
 }
 
 // reached returns the result of the plan for an index, and whether the log leads there.
-func reached(list []snapshot.Item, incarnation, index uint64) (how string, byLog bool) {
+func reached(list []snapshot.ObjectInfo, incarnation, index uint64) (how string, byLog bool) {
 	plan, err := snapshot.MakePlan(list, incarnation, index)
 	var gap *snapshot.GapError
 	switch {
@@ -108,15 +108,15 @@ func TestRetain(t *testing.T) {
 		verified, policy := drawVerified(t, list), drawPolicy.Draw(t, "policy")
 		keep, drop := snapshot.Retain(list, policy, verified)
 		kept := has(keep)
-		if len(keep)+len(drop) != len(list) || len(kept) != len(keep) || slices.ContainsFunc(drop, func(i snapshot.Item) bool { return kept[i.Name] }) {
+		if len(keep)+len(drop) != len(list) || len(kept) != len(keep) || slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return kept[i.Name] }) {
 			t.Fatal("what stays and what goes are not what there is")
 		}
 
-		var proof snapshot.Item // newest verified snapshot
+		var proof snapshot.ObjectInfo // newest verified snapshot
 		newest := uint64(0)
 		for _, i := range list {
 			newest = max(newest, i.Incarnation)
-			if i.Kind == snapshot.Snapshot && verified[i.Name] && (i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Last > proof.Last) {
+			if i.Kind == snapshot.KindSnapshot && verified[i.Name] && (i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Last > proof.Last) {
 				proof = i
 			}
 		}
@@ -133,7 +133,7 @@ func TestRetain(t *testing.T) {
 			if i.Incarnation > proof.Incarnation || i.Incarnation == proof.Incarnation && i.Incarnation != newest {
 				t.Fatalf("%s goes, and no newer incarnation has a verified snapshot", i.Name)
 			}
-			if i.Kind != snapshot.Snapshot && i.Incarnation == proof.Incarnation && i.Last > proof.Last {
+			if i.Kind != snapshot.KindSnapshot && i.Incarnation == proof.Incarnation && i.Last > proof.Last {
 				t.Fatalf("%s goes, which is after the last verified snapshot %s", i.Name, proof.Name)
 			}
 		}
@@ -142,7 +142,7 @@ func TestRetain(t *testing.T) {
 		oldest, last := map[uint64]uint64{}, map[uint64]uint64{}
 		for _, i := range list {
 			last[i.Incarnation] = max(last[i.Incarnation], i.Last)
-			if at, there := oldest[i.Incarnation]; i.Kind == snapshot.Snapshot && kept[i.Name] && (!there || i.Last < at) {
+			if at, there := oldest[i.Incarnation]; i.Kind == snapshot.KindSnapshot && kept[i.Name] && (!there || i.Last < at) {
 				oldest[i.Incarnation] = i.Last
 			}
 		}
@@ -160,11 +160,11 @@ func TestRetain(t *testing.T) {
 		}
 		// The keyring that was in force at any kept snapshot is kept.
 		for _, s := range keep {
-			if s.Kind != snapshot.Snapshot {
+			if s.Kind != snapshot.KindSnapshot {
 				continue
 			}
-			inForce := func(list []snapshot.Item) string {
-				k, _ := newestKeyring(slices.DeleteFunc(slices.Clone(list), func(k snapshot.Item) bool {
+			inForce := func(list []snapshot.ObjectInfo) string {
+				k, _ := newestKeyring(slices.DeleteFunc(slices.Clone(list), func(k snapshot.ObjectInfo) bool {
 					return k.Incarnation > s.Incarnation || k.Incarnation == s.Incarnation && k.Last > s.Last
 				}))
 				return k.Name
@@ -197,7 +197,7 @@ func TestRetainInSteps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		list := drawArchive(t, 1)
 		policy := drawPolicy.Draw(t, "policy")
-		slices.SortStableFunc(list, func(x, y snapshot.Item) int { return x.Modified.Compare(y.Modified) })
+		slices.SortStableFunc(list, func(x, y snapshot.ObjectInfo) int { return x.Modified.Compare(y.Modified) })
 		early := list[:rapid.IntRange(0, len(list)).Draw(t, "early")]
 		verified := drawVerified(t, early)
 		_, gone := snapshot.Retain(early, policy, verified)
@@ -213,18 +213,18 @@ func TestRetainInSteps(t *testing.T) {
 func TestRetainCounts(t *testing.T) {
 	t.Parallel()
 	// One snapshot every half hour for 100 days. The first is from Thursday, 1 January.
-	var list []snapshot.Item
+	var list []snapshot.ObjectInfo
 	verified := map[string]bool{}
 	start := time.Date(2026, 1, 1, 0, 30, 0, 0, time.UTC)
 	for n := range 100 * 48 {
-		list = append(list, item(snapshot.Snapshot, 1, 0, uint64(n+1), start.Add(time.Duration(n)*30*time.Minute)))
+		list = append(list, item(snapshot.KindSnapshot, 1, 0, uint64(n+1), start.Add(time.Duration(n)*30*time.Minute)))
 	}
 	verified[list[len(list)-1].Name] = true
 	snapshots := list
 	when := func(policy snapshot.Retention) (times []string) {
 		keep, _ := snapshot.Retain(list, policy, verified)
 		for _, i := range keep {
-			if i.Kind != snapshot.Snapshot {
+			if i.Kind != snapshot.KindSnapshot {
 				continue
 			}
 			times = append(times, i.Modified.Format("01-02T15:04"))
@@ -243,7 +243,7 @@ func TestRetainCounts(t *testing.T) {
 		{snapshot.Retention{Monthly: 9}, []string{"01-31T23:30", "02-28T23:30", "03-31T23:30", "04-11T00:00"}},
 	} {
 		// With a complete log, and without one.
-		for _, log := range [][]snapshot.Item{nil, {item(snapshot.Segment, 1, 1, 100*48, start)}} {
+		for _, log := range [][]snapshot.ObjectInfo{nil, {item(snapshot.KindSegment, 1, 1, 100*48, start)}} {
 			list = append(slices.Clone(log), snapshots...)
 			if got := when(tc.policy); !slices.Equal(got, tc.want) {
 				t.Errorf("%+v keeps %d: %.200q, want %q", tc.policy, len(got), fmt.Sprint(got), tc.want)
@@ -277,18 +277,18 @@ func TestPrune(t *testing.T) {
 	t.Parallel()
 	store := &stubborn{memory: newMemory(), retains: "snapshot/00000000000000000010-"}
 	a := snapshot.New(store, "p", t.TempDir())
-	newest := snapshot.Item{}
+	newest := snapshot.ObjectInfo{}
 	for i := range uint64(5) {
 		newest = putSnapshot(t, a, 1, 10*i, wantState("empty", 1, 10*i))
 		putSegment(t, a, 1, 10*i+1, 10*i+10)
-		must[snapshot.Item](t)(a.PutKeyring(ctx, head(1, 0, 10*i), box(1), fmt.Append(nil, "keyring ", i)))
+		must[snapshot.ObjectInfo](t)(a.PutKeyring(ctx, head(1, 0, 10*i), box(1), fmt.Append(nil, "keyring ", i)))
 	}
 	other := [16]byte{9}
 	h := head(1, 1, 10)
 	h.Cluster = other
-	must[snapshot.Item](t)(a.PutSegment(ctx, h, box(1), entriesOf(1, 10), nil))
+	must[snapshot.ObjectInfo](t)(a.PutSegment(ctx, h, box(1), entriesOf(1, 10), nil))
 
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	verified := map[string]bool{newest.Name: true}
 	_, drop := snapshot.Retain(list, snapshot.Retention{Minimum: 2}, verified)
 	if len(drop) != 9 {
@@ -305,7 +305,7 @@ func TestPrune(t *testing.T) {
 		}
 	}
 	store.fail = ""
-	list = must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list = must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	_, drop = snapshot.Retain(list, snapshot.Retention{Minimum: 2}, verified)
 	done, err = a.Prune(ctx, drop)
 	if err != nil || done.Deleted != 6 || len(done.Retained) != 1 || done.Left != 0 {
@@ -314,7 +314,7 @@ func TestPrune(t *testing.T) {
 	if state, last := replayed(t, a); last != 50 || state != wantState("empty", 1, 50) {
 		t.Errorf("to %d: %s", last, state)
 	}
-	if left := must[[]snapshot.Item](t)(a.List(ctx, other)); len(left) != 1 {
+	if left := must[[]snapshot.ObjectInfo](t)(a.List(ctx, other)); len(left) != 1 {
 		t.Error("another cluster's object went")
 	}
 	if done, err := a.Prune(ctx, drop); err != nil || done.Left != 0 {
@@ -325,8 +325,8 @@ func TestPrune(t *testing.T) {
 func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 	t.Parallel()
 	var at time.Time
-	drop := []snapshot.Item{item(snapshot.Keyring, 1, 0, 9, at), item(snapshot.Snapshot, 1, 0, 9, at),
-		item(snapshot.Segment, 1, 1, 2, at), item(snapshot.Segment, 1, 3, 4, at)}
+	drop := []snapshot.ObjectInfo{item(snapshot.KindKeyring, 1, 0, 9, at), item(snapshot.KindSnapshot, 1, 0, 9, at),
+		item(snapshot.KindSegment, 1, 1, 2, at), item(snapshot.KindSegment, 1, 3, 4, at)}
 	done, err := snapshot.New(&stubborn{memory: newMemory(), retains: "9-"}, "", "").Prune(ctx, drop)
 	if err != nil || done.Bytes != 20 || !slices.Equal(done.Retained, drop[:2]) {
 		t.Errorf("%+v, %v", done, err)
@@ -336,9 +336,9 @@ func TestPruneReportsBytesAndSortsRetainedObjects(t *testing.T) {
 func TestPreviousIncarnationGoesAfterADrill(t *testing.T) {
 	t.Parallel()
 	var at time.Time
-	list := []snapshot.Item{item(snapshot.Snapshot, 1, 0, 1, at), item(snapshot.Segment, 1, 2, 9, at),
-		item(snapshot.Keyring, 1, 0, 1, at), item(snapshot.Keyring, 2, 0, 9, at),
-		item(snapshot.Snapshot, 2, 0, 9, at)}
+	list := []snapshot.ObjectInfo{item(snapshot.KindSnapshot, 1, 0, 1, at), item(snapshot.KindSegment, 1, 2, 9, at),
+		item(snapshot.KindKeyring, 1, 0, 1, at), item(snapshot.KindKeyring, 2, 0, 9, at),
+		item(snapshot.KindSnapshot, 2, 0, 9, at)}
 	_, drop := snapshot.Retain(list, snapshot.Retention{}, has(list[4:]))
 	if !slices.Equal(drop, list[:3]) {
 		t.Errorf("%+v", drop)

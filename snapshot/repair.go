@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// Lag describes what one store of several lacks.
-type Lag struct {
+// ReplicaLag describes what one store of several lacks.
+type ReplicaLag struct {
 	Store   string // address of the store, for people
 	Objects int
 	Bytes   int64
@@ -25,35 +25,35 @@ type Lag struct {
 //
 // wanted is sorted by name. It must not have items that should be deleted: a store may have missed
 // that, and Repair would copy them back to the others.
-func (a *Archive) Repair(ctx context.Context, wanted []Item, c Cipher, budget int64) (lags []Lag, err error) {
-	if len(a.copies()) == 1 || len(wanted) == 0 {
+func (a *Archive) Repair(ctx context.Context, wanted []ObjectInfo, c Cipher, budget int64) (lags []ReplicaLag, err error) {
+	if len(a.replicas()) == 1 || len(wanted) == 0 {
 		return nil, nil
 	}
-	var stores []*shelved
-	for _, b := range a.copies() {
-		s := &shelved{Bucket: b, has: make([]bool, len(wanted)), lag: Lag{Store: b.String()}}
+	var stores []*replicaInventory
+	for _, b := range a.replicas() {
+		s := &replicaInventory{Bucket: b, has: make([]bool, len(wanted)), lag: ReplicaLag{Store: b.String()}}
 		for o, err := range b.List(ctx, a.prefix+prefixOf(wanted[0].Cluster, 0), "") {
 			if err != nil {
-				s.unknown, s.lag.Err = true, err
+				s.listFailed, s.lag.Err = true, err
 				break
 			}
 			name := strings.TrimPrefix(o.Name, a.prefix)
-			if at, ok := slices.BinarySearchFunc(wanted, name, func(i Item, name string) int { return strings.Compare(i.Name, name) }); ok {
+			if at, ok := slices.BinarySearchFunc(wanted, name, func(i ObjectInfo, name string) int { return strings.Compare(i.Name, name) }); ok {
 				s.has[at] = true
 			}
 		}
 		stores = append(stores, s)
 	}
 	for at, i := range wanted {
-		if i.Kind == Claim {
+		if i.Kind == KindClaim {
 			continue
 		}
-		var have, lacks []*shelved
+		var have, lacks []*replicaInventory
 		for _, s := range stores {
 			switch {
 			case s.has[at]:
 				have = append(have, s)
-			case !s.unknown:
+			case !s.listFailed:
 				lacks = append(lacks, s)
 			}
 		}
@@ -74,18 +74,18 @@ func (a *Archive) Repair(ctx context.Context, wanted []Item, c Cipher, budget in
 	return lags, ctx.Err()
 }
 
-// shelved is a store, and what Repair knows of it.
-type shelved struct {
+// replicaInventory is a store, and what Repair knows of it.
+type replicaInventory struct {
 	Bucket
-	has     []bool // for each wanted item, whether the list has it
-	unknown bool   // the list could not be read to its end
-	lag     Lag
+	has        []bool // for each wanted item, whether the list has it
+	listFailed bool   // the list could not be read to its end
+	lag        ReplicaLag
 }
 
 // copyTo copies an object to the stores that lack it, and to those whose copy it finds altered. It
 // returns those that still lack it.
-func (a *Archive) copyTo(ctx context.Context, lacks, have []*shelved, i Item, c Cipher) (left []*shelved) {
-	file, err := os.CreateTemp(a.spool, "spike-ha-archive-*")
+func (a *Archive) copyTo(ctx context.Context, lacks, have []*replicaInventory, i ObjectInfo, c Cipher) (left []*replicaInventory) {
+	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
 		return lacks
 	}
@@ -95,11 +95,11 @@ func (a *Archive) copyTo(ctx context.Context, lacks, have []*shelved, i Item, c 
 	}()
 	size := int64(-1)
 	for _, s := range have {
-		if size, err = a.fetch(ctx, s, i, c, file); err == nil {
+		if size, err = a.downloadVerified(ctx, s, i, c, file); err == nil {
 			break
 		}
 		size = -1
-		if isAltered(err) {
+		if isCorrupt(err) {
 			lacks = append(lacks, s)
 		}
 	}
@@ -110,7 +110,7 @@ func (a *Archive) copyTo(ctx context.Context, lacks, have []*shelved, i Item, c 
 		return lacks
 	}
 	for _, s := range lacks {
-		if err := a.put(ctx, s, i, c, io.NewSectionReader(file, 0, size)); err != nil {
+		if err := a.replaceCopy(ctx, s, i, c, io.NewSectionReader(file, 0, size)); err != nil {
 			s.lag.Err = err
 			left = append(left, s)
 		}
@@ -118,25 +118,25 @@ func (a *Archive) copyTo(ctx context.Context, lacks, have []*shelved, i Item, c 
 	return left
 }
 
-// put stores an authentic copy of an object, in place of an altered one if there is one.
-func (a *Archive) put(ctx context.Context, to Bucket, i Item, c Cipher, body *io.SectionReader) error {
-	err := a.place(ctx, to, i, body)
+// replaceCopy stores an authentic copy of an object, in place of an altered one if there is one.
+func (a *Archive) replaceCopy(ctx context.Context, to Bucket, i ObjectInfo, c Cipher, body *io.SectionReader) error {
+	err := a.createAndVerify(ctx, to, i, body)
 	if !errors.Is(err, ErrExists) {
 		return err
 	}
-	altered := a.check(ctx, to, i, c)
-	if !isAltered(altered) {
+	altered := a.verifyObject(ctx, to, i, c)
+	if !isCorrupt(altered) {
 		return altered
 	}
 	if err := to.Delete(ctx, a.prefix+i.Name); err != nil {
 		return fmt.Errorf("%w; it cannot be replaced: %w", altered, err)
 	}
-	return a.place(ctx, to, i, body)
+	return a.createAndVerify(ctx, to, i, body)
 }
 
-// place creates an object, and opens it. A store that loses what it accepts would look healthy
+// createAndVerify creates an object, and opens it. A store that loses what it accepts would look healthy
 // otherwise.
-func (a *Archive) place(ctx context.Context, to Bucket, i Item, body *io.SectionReader) error {
+func (a *Archive) createAndVerify(ctx context.Context, to Bucket, i ObjectInfo, body *io.SectionReader) error {
 	_, err := body.Seek(0, io.SeekStart)
 	if err == nil {
 		err = to.Create(ctx, a.prefix+i.Name, body.Size(), body)
@@ -151,8 +151,8 @@ func (a *Archive) place(ctx context.Context, to Bucket, i Item, body *io.Section
 	return err
 }
 
-// fetch writes one copy of an object to file, and checks that it is authentic. It returns the size.
-func (a *Archive) fetch(ctx context.Context, from Bucket, i Item, c Cipher, file *os.File) (size int64, err error) {
+// downloadVerified writes one copy of an object to file, and checks that it is authentic. It returns the size.
+func (a *Archive) downloadVerified(ctx context.Context, from Bucket, i ObjectInfo, c Cipher, file *os.File) (size int64, err error) {
 	if err := file.Truncate(0); err != nil {
 		return 0, err
 	}
@@ -162,17 +162,17 @@ func (a *Archive) fetch(ctx context.Context, from Bucket, i Item, c Cipher, file
 	}
 	defer r.Close()
 	if size, err = io.Copy(io.NewOffsetWriter(file, 0), r); err != nil {
-		return 0, fmt.Errorf("%s in %s: %w", i.Name, a.in(from), err)
+		return 0, fmt.Errorf("%s in %s: %w", i.Name, a.locationIn(from), err)
 	}
-	return size, a.check(ctx, content{from, file, size}, i, c)
+	return size, a.verifyObject(ctx, staticBucket{from, file, size}, i, c)
 }
 
-// check reads a whole object to check that it is authentic.
-func (a *Archive) check(ctx context.Context, from Bucket, i Item, c Cipher) (err error) {
+// verifyObject reads a whole object to check that it is authentic.
+func (a *Archive) verifyObject(ctx context.Context, from Bucket, i ObjectInfo, c Cipher) (err error) {
 	switch i.Kind {
-	case Keyring:
+	case KindKeyring:
 		_, _, err = a.readKeyring(ctx, from, i)
-	case Segment:
+	case KindSegment:
 		_, err = a.readEntries(ctx, from, i, c, func(LogEntry) error { return nil })
 	default:
 		err = a.readCopy(ctx, from, i, c, func(_ Header, r io.Reader) error {

@@ -35,14 +35,14 @@ type ShipperConfig struct {
 	Archive *Archive
 	Source  Source
 	Cipher  Cipher
-	Commits *Commits // commits of the same peer
+	Commits *CommitTracker // commits of the same peer
 	// Cluster, Incarnation and Peer are part of every header.
 	Cluster     [16]byte
 	Incarnation uint64
 	Peer        string
-	// Every is the time between two reads of the log (default 1 s). It is about the most that is
+	// ShipInterval is the time between two reads of the log (default 1 s). It is about the most that is
 	// lost if all peers are lost.
-	Every time.Duration
+	ShipInterval time.Duration
 	// SegmentBytes bounds the size of a segment (default 1 MiB). Only a single larger entry may
 	// exceed it.
 	SegmentBytes int
@@ -52,29 +52,29 @@ type ShipperConfig struct {
 	Interval func() time.Duration
 	// MaxBackoff bounds the pause after an error (default 30 s).
 	MaxBackoff time.Duration
-	// LookEvery is the time between two looks at what is in the archive (default 10 min).
-	LookEvery time.Duration
-	// Known returns the index up to which a previous shipper of this incarnation has shipped, as far
+	// ScanInterval is the time between two looks at what is in the archive (default 10 min).
+	ScanInterval time.Duration
+	// KnownShippedIndex returns the index up to which a previous shipper of this incarnation has shipped, as far
 	// as this peer knows. Optional.
-	Known  func() uint64
-	Logger *slog.Logger
-	Now    func() time.Time
+	KnownShippedIndex func() uint64
+	Logger            *slog.Logger
+	Now               func() time.Time
 	// IsTimeKnown reports whether Now is the time of the cluster. If not, objects are marked as
 	// Unconfirmed. Once true, it must stay true. Optional.
 	IsTimeKnown func(context.Context) bool
 }
 
-// Shipping is the status of a Shipper.
-type Shipping struct {
+// ShipperStatus is the status of a Shipper.
+type ShipperStatus struct {
 	Active  bool
 	Shipped uint64 // the archive has everything up to this index
 	// Behind is the age of the oldest change that the archive lacks, so everything since then would
 	// be lost now. Until Shipped is known, it is the time since the start of Run.
 	Behind   time.Duration
-	Snapshot Item      // newest known snapshot
-	Error    string    // error of the last attempt; empty if it succeeded
-	Since    time.Time // time of the last successful attempt
-	Findings Findings  // objects that the cluster did not store, at the last look
+	Snapshot ObjectInfo // newest known snapshot
+	Error    string     // error of the last attempt; empty if it succeeded
+	Since    time.Time  // time of the last successful attempt
+	Findings Findings   // objects that the cluster did not store, at the last look
 	// Cut is the index up to which the archive had everything before its end disappeared. It is 0 if
 	// nothing was missing at the last look.
 	Cut   uint64
@@ -86,17 +86,17 @@ type Shipping struct {
 type Shipper struct {
 	cfg ShipperConfig
 
-	mu       sync.Mutex // guards the next fields
-	status   Shipping
-	began    time.Time     // start of Run
-	snapping bool          // a scheduled snapshot is in progress
-	retry    time.Time     // earliest time of the next snapshot after a failure
-	patience time.Duration // time between the last failure and retry
-	fault    string        // error of the last scheduled snapshot; empty if it succeeded
-	look     time.Time     // time of the next look at the archive
+	mu              sync.Mutex // guards the next fields
+	status          ShipperStatus
+	startedAt       time.Time     // start of Run
+	isSnapshotting  bool          // a scheduled snapshot is in progress
+	nextSnapshotAt  time.Time     // earliest time of the next snapshot after a failure
+	snapshotBackoff time.Duration // time between the last failure and retry
+	snapshotError   string        // error of the last scheduled snapshot; empty if it succeeded
+	nextScanAt      time.Time     // time of the next look at the archive
 
-	wake    chan struct{} // capacity 1; signals that there is much to ship
-	keyring [32]byte      // SHA-256 of the keyring that is in the archive
+	wake               chan struct{} // capacity 1; signals that there is much to ship
+	shippedKeyringHash [32]byte      // SHA-256 of the keyring that is in the archive
 }
 
 // NewShipper returns a Shipper.
@@ -106,10 +106,10 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 			*d = to
 		}
 	}
-	def(&cfg.Every, time.Second)
+	def(&cfg.ShipInterval, time.Second)
 	def(&cfg.SnapshotEvery, time.Hour)
 	def(&cfg.MaxBackoff, 30*time.Second)
-	def(&cfg.LookEvery, 10*time.Minute)
+	def(&cfg.ScanInterval, 10*time.Minute)
 	if cfg.SegmentBytes <= 0 {
 		cfg.SegmentBytes = 1 << 20
 	}
@@ -119,13 +119,13 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if cfg.Known == nil {
-		cfg.Known = func() uint64 { return 0 }
+	if cfg.KnownShippedIndex == nil {
+		cfg.KnownShippedIndex = func() uint64 { return 0 }
 	}
 	return &Shipper{cfg: cfg, wake: make(chan struct{}, 1)}
 }
 
-// Wake makes the Shipper read the log now, not only after Every. It has no effect while the store
+// Wake makes the Shipper read the log now, not only after ShipInterval. It has no effect while the store
 // fails.
 func (s *Shipper) Wake() {
 	select {
@@ -135,18 +135,18 @@ func (s *Shipper) Wake() {
 }
 
 // Status returns the current status.
-func (s *Shipper) Status() Shipping {
+func (s *Shipper) Status() ShipperStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	status := s.status
 	if status.Error == "" {
-		status.Error = s.fault
+		status.Error = s.snapshotError
 	}
 	switch {
 	case status.Shipped > 0:
-		status.Behind = s.cfg.Commits.Behind(status.Shipped)
-	case !s.began.IsZero(): // the end of the archive is not known yet
-		status.Behind = s.cfg.Now().Sub(s.began)
+		status.Behind = s.cfg.Commits.Lag(status.Shipped)
+	case !s.startedAt.IsZero(): // the end of the archive is not known yet
+		status.Behind = s.cfg.Now().Sub(s.startedAt)
 	}
 	return status
 }
@@ -154,8 +154,8 @@ func (s *Shipper) Status() Shipping {
 // Run ships until ctx ends. It starts at the end of the archive. It retries after every error, with
 // growing pauses.
 func (s *Shipper) Run(ctx context.Context) {
-	s.set(func(st *Shipping) { st.Active, s.began = true, s.cfg.Now() })
-	defer s.set(func(st *Shipping) { st.Active = false })
+	s.updateStatus(func(st *ShipperStatus) { st.Active, s.startedAt = true, s.cfg.Now() })
+	defer s.updateStatus(func(st *ShipperStatus) { st.Active = false })
 	var snapshots sync.WaitGroup
 	defer snapshots.Wait()
 	at := uint64(0)
@@ -170,8 +170,8 @@ func (s *Shipper) Run(ctx context.Context) {
 		}
 		wake = nil
 		var err error
-		if s.looks() {
-			at, err = s.resume(ctx)
+		if s.isScanDue() {
+			at, err = s.findResumeIndex(ctx)
 		}
 		if err == nil {
 			at, err = s.ship(ctx, at)
@@ -183,34 +183,34 @@ func (s *Shipper) Run(ctx context.Context) {
 			if last, err = s.snapshot(ctx); err == nil {
 				at = max(at, last)
 			}
-		case err == nil && s.due():
-			s.set(func(*Shipping) { s.snapping = true })
-			snapshots.Go(func() { s.schedule(ctx) })
+		case err == nil && s.isSnapshotDue():
+			s.updateStatus(func(*ShipperStatus) { s.isSnapshotting = true })
+			snapshots.Go(func() { s.takeScheduledSnapshot(ctx) })
 		}
 		if ctx.Err() != nil {
 			return
 		}
 		if err == nil {
-			s.set(func(st *Shipping) { st.Error, st.Since = "", s.cfg.Now() })
-			pause, wake = s.cfg.Every, s.wake
+			s.updateStatus(func(st *ShipperStatus) { st.Error, st.Since = "", s.cfg.Now() })
+			pause, wake = s.cfg.ShipInterval, s.wake
 			continue
 		}
-		if first := s.fail(err); first {
+		if first := s.recordError(err); first {
 			s.cfg.Logger.Warn("the log does not come into the archive; it is tried again, and writes go on", "error", err)
 		}
-		pause = min(max(2*pause, s.cfg.Every), s.cfg.MaxBackoff)
+		pause = min(max(2*pause, s.cfg.ShipInterval), s.cfg.MaxBackoff)
 		// Random, so that successive peers do not retry at the same moments.
 		pause += rand.N(pause/2 + 1)
 	}
 }
 
-func (s *Shipper) set(change func(*Shipping)) {
+func (s *Shipper) updateStatus(change func(*ShipperStatus)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	change(&s.status)
 }
 
-func (s *Shipper) fail(err error) (first bool) {
+func (s *Shipper) recordError(err error) (first bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	first = s.status.Error == ""
@@ -218,34 +218,34 @@ func (s *Shipper) fail(err error) (first bool) {
 	return first
 }
 
-// looks reports whether it is time to look at the archive.
-func (s *Shipper) looks() bool {
+// isScanDue reports whether it is time to look at the archive.
+func (s *Shipper) isScanDue() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.cfg.Now().Before(s.look)
+	return !s.cfg.Now().Before(s.nextScanAt)
 }
 
-// lookAgain sets the time of the next look.
-func (s *Shipper) lookAgain(in time.Duration) {
+// scheduleScan sets the time of the next look.
+func (s *Shipper) scheduleScan(in time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.look = s.cfg.Now().Add(in)
+	s.nextScanAt = s.cfg.Now().Add(in)
 }
 
-// resume looks at the archive and returns its end, from which shipping continues. So if the end was
+// findResumeIndex looks at the archive and returns its end, from which shipping continues. So if the end was
 // deleted, it is shipped again. Objects that the list does not show yet are also shipped again.
-func (s *Shipper) resume(ctx context.Context) (uint64, error) {
+func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	before := s.Status()
-	known := max(before.Shipped, s.cfg.Known())
-	plan, findings, err := s.examine(ctx, before.Snapshot)
+	known := max(before.Shipped, s.cfg.KnownShippedIndex())
+	plan, findings, err := s.scanArchive(ctx, before.Snapshot)
 	if err == nil && plan.Last < known {
 		// A list may lag behind what was stored. A second one, a little later, would not.
 		select {
-		case <-time.After(listLag * s.cfg.Every):
+		case <-time.After(listLag * s.cfg.ShipInterval):
 		case <-ctx.Done():
 			return 0, ctx.Err()
 		}
-		plan, findings, err = s.examine(ctx, Item{})
+		plan, findings, err = s.scanArchive(ctx, ObjectInfo{})
 	}
 	if err != nil {
 		return 0, err
@@ -255,46 +255,46 @@ func (s *Shipper) resume(ctx context.Context) (uint64, error) {
 		cut = known
 		s.cfg.Logger.Error("the end of the archive is missing, and is shipped again as far as possible", "shipped", known, "there", plan.Last)
 	}
-	if findings.Any() {
+	if findings.IsNonEmpty() {
 		s.cfg.Logger.Error("the archive has objects that this cluster did not store; they are ignored", "objects", findings.String())
 	}
-	s.set(func(st *Shipping) {
-		if !st.Findings.Any() && st.Cut == 0 {
+	s.updateStatus(func(st *ShipperStatus) {
+		if !st.Findings.IsNonEmpty() && st.Cut == 0 {
 			st.Found = s.cfg.Now()
 		}
 		st.Findings, st.Cut = findings, cut
 	})
-	if plan.Snapshot.Name == "" || plan.gap {
+	if plan.Snapshot.Name == "" || plan.hasGap {
 		last, err := s.snapshot(ctx)
 		if err != nil {
 			return 0, err
 		}
 		plan.Last = last
 	} else {
-		s.set(func(st *Shipping) {
-			if !s.snapping { // a snapshot in progress may be newer than the list
+		s.updateStatus(func(st *ShipperStatus) {
+			if !s.isSnapshotting { // a snapshot in progress may be newer than the list
 				st.Snapshot = plan.Snapshot
 			}
 			st.Shipped = plan.Last
 		})
 	}
-	s.lookAgain(s.cfg.LookEvery)
+	s.scheduleScan(s.cfg.ScanInterval)
 	return plan.Last, nil
 }
 
-// listLag is the time after which a list shows every object, in units of ShipperConfig.Every.
+// listLag is the time after which a list shows every object, in units of ShipperConfig.ShipInterval.
 const listLag = 5
 
-// lookedAt is how far the archive goes.
-type lookedAt struct {
-	Plan
-	gap bool // the log continues after a gap
+// archivePosition is how far the archive goes.
+type archivePosition struct {
+	RestorePlan
+	hasGap bool // the log continues after a gap
 }
 
-// examine lists the archive, from the snapshot that is known if there is one, and judges its
+// scanArchive lists the archive, from the snapshot that is known if there is one, and judges its
 // objects.
-func (s *Shipper) examine(ctx context.Context, from Item) (at lookedAt, f Findings, err error) {
-	var list []Item
+func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archivePosition, f Findings, err error) {
+	var list []ObjectInfo
 	if from.Last > 0 {
 		list, err = s.cfg.Archive.listSince(ctx, s.cfg.Cluster, s.cfg.Incarnation, from.Last)
 	} else {
@@ -308,13 +308,13 @@ func (s *Shipper) examine(ctx context.Context, from Item) (at lookedAt, f Findin
 	if err != nil {
 		return at, f, err
 	}
-	ours, f, err := Examine(list, s.cfg.Cipher, s.cfg.Incarnation, committed)
+	ours, f, err := VerifyNames(list, s.cfg.Cipher, s.cfg.Incarnation, committed)
 	if err != nil {
 		return at, f, err
 	}
-	at.Plan, err = MakePlan(ours, s.cfg.Incarnation, 0)
-	at.gap = errors.As(err, new(*GapError))
-	if errors.Is(err, ErrNothing) || at.gap {
+	at.RestorePlan, err = MakePlan(ours, s.cfg.Incarnation, 0)
+	at.hasGap = errors.As(err, new(*GapError))
+	if errors.Is(err, ErrNoSnapshot) || at.hasGap {
 		err = nil
 	}
 	return at, f, err
@@ -341,17 +341,17 @@ func (s *Shipper) ship(ctx context.Context, at uint64) (uint64, error) {
 		if err != nil && !errors.Is(err, ErrExists) {
 			return at, err
 		}
-		s.noticed(item)
+		s.rescanIfNameTaken(item)
 		at = through
-		s.set(func(st *Shipping) { st.Shipped = max(st.Shipped, at) })
+		s.updateStatus(func(st *ShipperStatus) { st.Shipped = max(st.Shipped, at) })
 	}
 	return at, ctx.Err()
 }
 
-// noticed looks at the archive soon if another object had the name of an item.
-func (s *Shipper) noticed(item Item) {
+// rescanIfNameTaken looks at the archive soon if another object had the name of an item.
+func (s *Shipper) rescanIfNameTaken(item ObjectInfo) {
 	if item.Attempt > 0 {
-		s.lookAgain(0)
+		s.scheduleScan(0)
 	}
 }
 
@@ -367,7 +367,7 @@ func (s *Shipper) shipKeyring(ctx context.Context) error {
 	sealState, index := s.cfg.Source.Keyring()
 	sum := sha256.Sum256(sealState)
 	s.mu.Lock()
-	there := sum == s.keyring
+	there := sum == s.shippedKeyringHash
 	s.mu.Unlock()
 	if there || len(sealState) == 0 {
 		return nil
@@ -377,40 +377,40 @@ func (s *Shipper) shipKeyring(ctx context.Context) error {
 		return err
 	}
 	s.mu.Lock()
-	s.keyring = sum
+	s.shippedKeyringHash = sum
 	s.mu.Unlock()
 	return nil
 }
 
-// due reports whether a snapshot is due.
-func (s *Shipper) due() bool {
+// isSnapshotDue reports whether a snapshot is due.
+func (s *Shipper) isSnapshotDue() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.snapping && !s.cfg.Now().Before(s.retry) && s.status.Shipped > s.status.Snapshot.Last && s.cfg.Now().Sub(s.status.Snapshot.Modified) >= s.Interval()
+	return !s.isSnapshotting && !s.cfg.Now().Before(s.nextSnapshotAt) && s.status.Shipped > s.status.Snapshot.Last && s.cfg.Now().Sub(s.status.Snapshot.Modified) >= s.SnapshotInterval()
 }
 
 // maxSnapshotBackoff bounds the pause after a failed snapshot. It is long, because each attempt
 // writes the whole state.
 const maxSnapshotBackoff = 10 * time.Minute
 
-// schedule makes a snapshot that is due. After each failure the pause before the next attempt
+// takeScheduledSnapshot makes a snapshot that is due. After each failure the pause before the next attempt
 // grows.
-func (s *Shipper) schedule(ctx context.Context) {
+func (s *Shipper) takeScheduledSnapshot(ctx context.Context) {
 	_, err := s.Save(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.snapping = false
+	s.isSnapshotting = false
 	if err == nil || ctx.Err() != nil {
-		s.retry, s.patience, s.fault = time.Time{}, 0, ""
+		s.nextSnapshotAt, s.snapshotBackoff, s.snapshotError = time.Time{}, 0, ""
 		return
 	}
-	s.patience = min(max(2*s.patience, 10*s.cfg.Every), maxSnapshotBackoff)
-	s.retry, s.fault = s.cfg.Now().Add(s.patience), "no new snapshot: "+err.Error()
-	s.cfg.Logger.Warn("a snapshot was not stored in the archive; it is tried again", "in", s.patience, "error", err)
+	s.snapshotBackoff = min(max(2*s.snapshotBackoff, 10*s.cfg.ShipInterval), maxSnapshotBackoff)
+	s.nextSnapshotAt, s.snapshotError = s.cfg.Now().Add(s.snapshotBackoff), "no new snapshot: "+err.Error()
+	s.cfg.Logger.Warn("a snapshot was not stored in the archive; it is tried again", "in", s.snapshotBackoff, "error", err)
 }
 
-// Interval returns the current time between two snapshots.
-func (s *Shipper) Interval() time.Duration {
+// SnapshotInterval returns the current time between two snapshots.
+func (s *Shipper) SnapshotInterval() time.Duration {
 	if s.cfg.Interval != nil {
 		if d := s.cfg.Interval(); d > 0 {
 			return d
@@ -429,23 +429,23 @@ func (s *Shipper) snapshot(ctx context.Context) (uint64, error) {
 // Save stores the current state in the archive now, even if Run is not active. It writes a large
 // state at half speed. Errors: those of PutSnapshot, except ErrExists, which means that the archive
 // already has this state.
-func (s *Shipper) Save(ctx context.Context) (Item, error) {
+func (s *Shipper) Save(ctx context.Context) (ObjectInfo, error) {
 	h, write := s.cfg.Source.State()
-	return s.put(ctx, h, paced(write))
+	return s.put(ctx, h, throttled(write))
 }
 
 // put stores a state in the archive, and notes it in the status.
-func (s *Shipper) put(ctx context.Context, h Header, write func(io.Writer) error) (Item, error) {
+func (s *Shipper) put(ctx context.Context, h Header, write func(io.Writer) error) (ObjectInfo, error) {
 	if h.Level == 0 {
-		return Item{}, fmt.Errorf("snapshot: there is no state to archive yet")
+		return ObjectInfo{}, fmt.Errorf("snapshot: there is no state to archive yet")
 	}
 	item, _, err := s.cfg.Archive.PutSnapshot(ctx, s.header(ctx, h), s.cfg.Cipher, write, s.shipKeyring)
 	if err != nil && !errors.Is(err, ErrExists) {
-		return Item{}, err
+		return ObjectInfo{}, err
 	}
-	s.noticed(item)
+	s.rescanIfNameTaken(item)
 	item.Modified = s.cfg.Now()
-	s.set(func(st *Shipping) {
+	s.updateStatus(func(st *ShipperStatus) {
 		if item.Last >= st.Snapshot.Last {
 			st.Snapshot = item
 		}

@@ -113,7 +113,7 @@ func (u *unreliable) Create(ctx context.Context, name string, size int64, body i
 }
 
 func shipper(a *snapshot.Archive, l *log, more func(*snapshot.ShipperConfig)) *snapshot.Shipper {
-	cfg := snapshot.ShipperConfig{Archive: a, Source: l, Commits: snapshot.NewCommits(l.committed, time.Now), Cipher: box(1), Cluster: cluster, Incarnation: 1, Peer: "nexus-1"}
+	cfg := snapshot.ShipperConfig{Archive: a, Source: l, Commits: snapshot.NewCommitTracker(l.committed, time.Now), Cipher: box(1), Cluster: cluster, Incarnation: 1, Peer: "nexus-1"}
 	if more != nil {
 		more(&cfg)
 	}
@@ -123,7 +123,7 @@ func shipper(a *snapshot.Archive, l *log, more func(*snapshot.ShipperConfig)) *s
 // replayed returns the state that the archive restores to.
 func replayed(t *testing.T, a *snapshot.Archive) (state string, last uint64) {
 	t.Helper()
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	plan, err := snapshot.MakePlan(list, 0, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -187,8 +187,8 @@ func TestSlowShippers(t *testing.T) {
 			if last != l.last || state != wantState("empty", 1, l.last) {
 				t.Errorf("the archive leads to index %d, the log to %d", last, l.last)
 			}
-			list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
-			first := slices.IndexFunc(list, func(i snapshot.Item) bool { return i.Kind == snapshot.Snapshot })
+			list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
+			first := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSnapshot })
 			for index := list[first].Last; index <= last && !compacted; index++ {
 				if _, err := snapshot.MakePlan(list, 1, index); err != nil {
 					t.Fatalf("no way back to index %d, though the log was there all the time: %v", index, err)
@@ -226,8 +226,8 @@ func TestGapIsClosedAtOnce(t *testing.T) {
 			synctest.Wait()
 		}
 		ship()
-		list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
-		at := slices.IndexFunc(list, func(i snapshot.Item) bool { return i.Kind == snapshot.Segment })
+		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
+		at := slices.IndexFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind == snapshot.KindSegment })
 		if err := store.Delete(ctx, list[at].Name); err != nil {
 			t.Fatal(err)
 		}
@@ -247,7 +247,7 @@ func TestShippingStatus(t *testing.T) {
 		a := snapshot.New(store, "", t.TempDir())
 		l := &log{keyring: "k"}
 		l.grow(3)
-		commits := snapshot.NewCommits(l.committed, time.Now)
+		commits := snapshot.NewCommitTracker(l.committed, time.Now)
 		s := shipper(a, l, func(c *snapshot.ShipperConfig) { c.Commits = commits })
 		run, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -326,7 +326,7 @@ type keyringFirst struct {
 }
 
 func (k *keyringFirst) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
-	if item, ok := snapshot.ParseName(name); ok && item.Kind != snapshot.Keyring {
+	if item, ok := snapshot.ParseName(name); ok && item.Kind != snapshot.KindKeyring {
 		if len(names(k.t, k.memory)) == 0 {
 			k.t.Errorf("%s came before the keyring", name)
 		}
@@ -339,7 +339,7 @@ func names(t testing.TB, m *memory) (list []string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if item, ok := snapshot.ParseName(o.Name); ok && item.Kind == snapshot.Keyring {
+		if item, ok := snapshot.ParseName(o.Name); ok && item.Kind == snapshot.KindKeyring {
 			list = append(list, o.Name)
 		}
 	}
@@ -413,7 +413,7 @@ func TestScheduledSnapshotThatFails(t *testing.T) {
 		store := &noSnapshots{memory: newMemory()}
 		l := &log{keyring: "k"}
 		l.grow(3)
-		commits := snapshot.NewCommits(l.committed, time.Now)
+		commits := snapshot.NewCommitTracker(l.committed, time.Now)
 		s := shipper(snapshot.New(store, "", t.TempDir()), l, func(c *snapshot.ShipperConfig) { c.Commits = commits })
 		run, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -494,8 +494,8 @@ func TestWakeShipsAtOnceUnlessTheStoreFails(t *testing.T) {
 			}
 		}
 		// The log has no keyring, so the first object is the segment.
-		list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
-		if h, err := a.Head(ctx, list[0]); err != nil || h.First != 2 || h.Term != 3 {
+		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
+		if h, err := a.ReadHeader(ctx, list[0]); err != nil || h.First != 2 || h.Term != 3 {
 			t.Errorf("%+v, %v", h, err)
 		}
 	})
@@ -520,13 +520,13 @@ func TestShipperIsBehindUntilItKnowsTheArchive(t *testing.T) {
 }
 
 // A successor continues from the archive. A segment that is listed late raises no alarm.
-func TestLaggingListIsNotACut(t *testing.T) {
+func TestStaleListIsNotTruncation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a, l := snapshot.New(newMemory(), "", t.TempDir()), &log{last: 5}
 		first := putSnapshot(t, a, 1, 3, "state")
 		s := shipper(a, l, func(c *snapshot.ShipperConfig) {
-			c.Known = l.committed
+			c.KnownShippedIndex = l.committed
 			c.Now = func() time.Time { return time.Time{} } // the time of each object in memory
 		})
 		go s.Run(t.Context())

@@ -18,21 +18,21 @@ import (
 // A single-file archive is a tar file with a keyring object and a snapshot object. Each has the
 // same name and the same bytes as in a bucket.
 
-// maxMembers bounds the objects of a single-file archive. Export writes fewer, but people may also
+// maxTarEntries bounds the objects of a single-file archive. Export writes fewer, but people may also
 // build such a file by hand.
-const maxMembers = 256
+const maxTarEntries = 256
 
-// maxInTar bounds the size of an object: eleven octal digits.
-const maxInTar = 1<<33 - 1
+// maxTarEntryBytes bounds the size of an object: eleven octal digits.
+const maxTarEntryBytes = 1<<33 - 1
 
 // Tarball is a single-file archive as a read-only Bucket. It is safe for concurrent use.
 type Tarball struct {
 	file    io.ReaderAt
 	name    string
-	members []member // sorted by name
+	entries []tarEntry // sorted by name
 }
 
-type member struct {
+type tarEntry struct {
 	Object
 	offset int64
 }
@@ -80,7 +80,7 @@ func ReadTar(file io.ReaderAt, size int64, name string) (*Tarball, error) {
 		case err != nil:
 			return nil, err
 		}
-		if len(t.members) == maxMembers {
+		if len(t.entries) == maxTarEntries {
 			return nil, bad("it has too many objects")
 		}
 		offset, err := in.Seek(0, io.SeekCurrent)
@@ -94,15 +94,15 @@ func ReadTar(file io.ReaderAt, size int64, name string) (*Tarball, error) {
 		case h.Size < 0 || h.Size > size-offset:
 			return nil, bad("it was cut off")
 		}
-		t.members = append(t.members, member{Object{Name: h.Name, Size: h.Size, Modified: h.ModTime}, offset})
+		t.entries = append(t.entries, tarEntry{Object{Name: h.Name, Size: h.Size, Modified: h.ModTime}, offset})
 		end = offset + (h.Size+511)/512*512
 	}
 	if size < end+1024 {
 		return nil, bad("its end is missing")
 	}
-	slices.SortFunc(t.members, func(x, y member) int { return cmp.Compare(x.Name, y.Name) })
-	for i := 1; i < len(t.members); i++ {
-		if t.members[i].Name == t.members[i-1].Name {
+	slices.SortFunc(t.entries, func(x, y tarEntry) int { return cmp.Compare(x.Name, y.Name) })
+	for i := 1; i < len(t.entries); i++ {
+		if t.entries[i].Name == t.entries[i-1].Name {
 			return nil, bad("an object is in it twice")
 		}
 	}
@@ -133,18 +133,18 @@ func (t *Tarball) Open(ctx context.Context, name string) (io.ReadCloser, Object,
 	if err := CheckName(name); err != nil {
 		return nil, Object{}, err
 	}
-	at, there := slices.BinarySearchFunc(t.members, name, func(m member, name string) int { return cmp.Compare(m.Name, name) })
+	at, there := slices.BinarySearchFunc(t.entries, name, func(m tarEntry, name string) int { return cmp.Compare(m.Name, name) })
 	if !there {
 		return nil, Object{}, ErrNotFound
 	}
-	m := t.members[at]
+	m := t.entries[at]
 	return io.NopCloser(contextReader{ctx, io.NewSectionReader(t.file, m.offset, m.Size)}), m.Object, nil
 }
 
 // List implements Bucket.
 func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		for _, m := range t.members {
+		for _, m := range t.entries {
 			if !strings.HasPrefix(m.Name, prefix) || m.Name <= after {
 				continue
 			}
@@ -165,38 +165,38 @@ func (t *Tarball) List(ctx context.Context, prefix, after string) iter.Seq2[Obje
 //
 // When the size is known, Export calls begin once, which returns the writer for the archive. After
 // an error the written data is not a valid archive. Errors: those of Save, begin and the writer.
-func Export(ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error)) (Item, error) {
-	cfg.Archive = New(&tarring{begin: begin, now: cfg.Now}, "", spool)
+func Export(ctx context.Context, cfg ShipperConfig, spool string, begin func(size int64) (io.Writer, error)) (ObjectInfo, error) {
+	cfg.Archive = New(&tarBucket{begin: begin, now: cfg.Now}, "", spool)
 	h, write := cfg.Source.State()
 	return NewShipper(cfg).put(ctx, h, write)
 }
 
-// tarring is a Bucket that turns created keyrings and the first created snapshot into a tar file.
-type tarring struct {
-	Bucket // nil, because the bucket is write-only
-	begin  func(size int64) (io.Writer, error)
-	now    func() time.Time
-	held   []part // keyrings, held in memory until the size of the file is known
+// tarBucket is a Bucket that turns created keyrings and the first created snapshot into a tar file.
+type tarBucket struct {
+	Bucket   // nil, because the bucket is write-only
+	begin    func(size int64) (io.Writer, error)
+	now      func() time.Time
+	buffered []tarPart // keyrings, held in memory until the size of the file is known
 }
 
-type part struct {
+type tarPart struct {
 	name string
 	size int64
 	body io.Reader
 }
 
-func (t *tarring) String() string { return "a single file" }
+func (t *tarBucket) String() string { return "a single file" }
 
-func (t *tarring) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
-	if item, _ := ParseName(name); item.Kind == Keyring {
+func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error {
+	if item, _ := ParseName(name); item.Kind == KindKeyring {
 		b, err := io.ReadAll(body)
-		t.held = append(t.held, part{name, size, bytes.NewReader(b)})
+		t.buffered = append(t.buffered, tarPart{name, size, bytes.NewReader(b)})
 		return err
 	}
-	if size > maxInTar {
+	if size > maxTarEntryBytes {
 		return fmt.Errorf("%w: %d bytes are more than a single file takes; use a directory or bucket", ErrFormat, size)
 	}
-	parts := append(t.held, part{name, size, body})
+	parts := append(t.buffered, tarPart{name, size, body})
 	total := int64(1024) // end of a tar file
 	for _, p := range parts {
 		total += 512 + (p.size+511)/512*512
@@ -218,7 +218,7 @@ func (t *tarring) Create(ctx context.Context, name string, size int64, body io.R
 	return w.Close()
 }
 
-func (t *tarring) time() time.Time {
+func (t *tarBucket) time() time.Time {
 	if t.now == nil {
 		return time.Now().Truncate(time.Second)
 	}

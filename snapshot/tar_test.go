@@ -47,7 +47,7 @@ func TestSingleFile(t *testing.T) {
 	defer file.Close()
 	a := snapshot.New(file, "", "")
 	list, err := a.List(t.Context(), [16]byte{})
-	if err != nil || len(list) != 2 || list[0].Kind != snapshot.Keyring || list[1].Kind != snapshot.Snapshot || !list[1].Modified.Equal(time.Unix(1e9, 0)) {
+	if err != nil || len(list) != 2 || list[0].Kind != snapshot.KindKeyring || list[1].Kind != snapshot.KindSnapshot || !list[1].Modified.Equal(time.Unix(1e9, 0)) {
 		t.Fatalf("%+v, %v", list, err)
 	}
 	var state []byte
@@ -69,7 +69,7 @@ func TestSingleFile(t *testing.T) {
 	if _, _, err := file.Open(t.Context(), "v1/x"); !errors.Is(err, snapshot.ErrNotFound) {
 		t.Error(err)
 	}
-	if _, _, err := file.Open(t.Context(), "../x"); !errors.Is(err, snapshot.ErrName) {
+	if _, _, err := file.Open(t.Context(), "../x"); !errors.Is(err, snapshot.ErrInvalidName) {
 		t.Error(err)
 	}
 }

@@ -14,7 +14,7 @@ func hour(n int) time.Time { return time.Unix(1700000000, 0).Add(time.Duration(n
 
 // dated returns an archive with snapshots of index 1, 2, …. The cluster made them at the hours in made, and
 // the store has them from the hours in stored.
-func dated(t *testing.T, made, stored []int) (*snapshot.Archive, []snapshot.Item) {
+func dated(t *testing.T, made, stored []int) (*snapshot.Archive, []snapshot.ObjectInfo) {
 	t.Helper()
 	a := snapshot.New(newMemory(), "", t.TempDir())
 	for i, at := range made {
@@ -24,7 +24,7 @@ func dated(t *testing.T, made, stored []int) (*snapshot.Archive, []snapshot.Item
 			t.Fatal(err)
 		}
 	}
-	list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+	list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 	for i := range list {
 		list[i].Modified = hour(stored[list[i].Last-1])
 	}
@@ -47,7 +47,7 @@ func TestIndexAtRefusesWrongTimes(t *testing.T) {
 	} {
 		a, list := dated(t, c.made, c.stored)
 		got, err := a.IndexAt(ctx, list, 0, hour(c.when).Add(30*time.Minute))
-		if got != c.want || errors.Is(err, snapshot.ErrTimes) != (c.want == 0) {
+		if got != c.want || errors.Is(err, snapshot.ErrUnreliableTimes) != (c.want == 0) {
 			t.Errorf("%s: index %d, %v", name, got, err)
 		}
 	}
@@ -79,19 +79,19 @@ func TestIndexAtRefusesUnconfirmedTimes(t *testing.T) {
 			if !isKnown(index) {
 				made = hour(count - index)
 			}
-			must[snapshot.Item](t)(shipper(a, l, func(c *snapshot.ShipperConfig) {
+			must[snapshot.ObjectInfo](t)(shipper(a, l, func(c *snapshot.ShipperConfig) {
 				c.Now = func() time.Time { return made }
 				c.IsTimeKnown = func(context.Context) bool { return isKnown(index) }
 			}).Save(ctx))
 		}
-		list := must[[]snapshot.Item](t)(a.List(ctx, cluster))
+		list := must[[]snapshot.ObjectInfo](t)(a.List(ctx, cluster))
 		for i := range list {
 			list[i].Modified = hour(99)
 		}
 		for index := range count + 1 {
 			got, err := a.IndexAt(ctx, list, 0, hour(index).Add(time.Minute))
 			isCertain := isKnown(index) && isKnown(index+1)
-			if errors.Is(err, snapshot.ErrTimes) == isCertain || isCertain && got != uint64(index) {
+			if errors.Is(err, snapshot.ErrUnreliableTimes) == isCertain || isCertain && got != uint64(index) {
 				t.Errorf("unconfirmed %05b, after index %d: index %d, %v", unknown, index, got, err)
 			}
 		}

@@ -10,22 +10,22 @@ const (
 	RouteSnapshotDrill  = "/v1/sys/snapshots/drill"
 )
 
-// ErrandRequest starts work that may take longer than a request. The work continues after the
+// JobRequest starts work that may take longer than a request. The work continues after the
 // answer. The client asks for it again with the same id.
-type ErrandRequest struct {
+type JobRequest struct {
 	ID string `json:"id"` // 16 random bytes in hex
 }
 
-// SnapshotAnswer describes a snapshot in the archive.
-type SnapshotAnswer struct {
+// SnapshotResponse describes a snapshot in the archive.
+type SnapshotResponse struct {
 	Done  bool   `json:"done"` // false: the work continues
 	Name  string `json:"name"`
 	Index uint64 `json:"index"`
 	Size  int64  `json:"size"`
 }
 
-// DrillAnswer is the result of a drill: a restore that only tests the archive.
-type DrillAnswer struct {
+// DrillResponse is the result of a drill: a restore that only tests the archive.
+type DrillResponse struct {
 	Done        bool      `json:"done"` // false: the drill continues, and the other fields are empty
 	ID          string    `json:"id"`
 	OK          bool      `json:"ok"`
@@ -54,8 +54,8 @@ type Retention struct {
 	Minimum uint32 `json:"minimum"` // number of the newest snapshots to keep, whatever their age
 }
 
-// Pruned is the result of the last run of the retention.
-type Pruned struct {
+// PruneResult is the result of the last run of the retention.
+type PruneResult struct {
 	Time      time.Time `json:"time"`
 	Kept      int       `json:"kept"` // number of objects
 	Deleted   int       `json:"deleted"`
@@ -64,65 +64,65 @@ type Pruned struct {
 	Error     string    `json:"error,omitempty"` // cause, if the run did not finish
 }
 
-// SnapshotsAnswer describes the archive, its schedule and its last drills.
-type SnapshotsAnswer struct {
-	Archive         string        `json:"archive"` // empty: the asked peer has none
-	Shipper         string        `json:"shipper"` // peer that ships to the archive; empty: none at present
-	SnapshotSeconds float64       `json:"snapshotSeconds"`
-	SnapshotSetting float64       `json:"snapshotSetting"` // 0: as configured at each peer
-	DrillSeconds    float64       `json:"drillSeconds"`    // 0: no drills
-	Retention       Retention     `json:"retention"`
-	SnapshotIndex   uint64        `json:"snapshotIndex"` // index of the newest snapshot; 0: none is known
-	LastSnapshot    *time.Time    `json:"lastSnapshot"`
-	NextSnapshot    *time.Time    `json:"nextSnapshot"` // only if the state changes until then
-	NextDrill       *time.Time    `json:"nextDrill"`
-	Drills          []DrillAnswer `json:"drills"` // recorded drills, newest first
-	Pruned          *Pruned       `json:"pruned"`
+// SnapshotsResponse describes the archive, its schedule and its last drills.
+type SnapshotsResponse struct {
+	Archive         string          `json:"archive"` // empty: the asked peer has none
+	Shipper         string          `json:"shipper"` // peer that ships to the archive; empty: none at present
+	SnapshotSeconds float64         `json:"snapshotSeconds"`
+	SnapshotSetting float64         `json:"snapshotSetting"` // 0: as configured at each peer
+	DrillSeconds    float64         `json:"drillSeconds"`    // 0: no drills
+	Retention       Retention       `json:"retention"`
+	SnapshotIndex   uint64          `json:"snapshotIndex"` // index of the newest snapshot; 0: none is known
+	LastSnapshot    *time.Time      `json:"lastSnapshot"`
+	NextSnapshot    *time.Time      `json:"nextSnapshot"` // only if the state changes until then
+	NextDrill       *time.Time      `json:"nextDrill"`
+	Drills          []DrillResponse `json:"drills"` // recorded drills, newest first
+	LastPrune       *PruneResult    `json:"pruned"`
 }
 
 // ArchiveStatus describes the shipping of the log to the archive.
 type ArchiveStatus struct {
 	Active        bool      `json:"active"`        // this peer ships to the archive
 	Location      string    `json:"location"`      // address without options and credentials
-	Shipped       uint64    `json:"shipped"`       // the archive is complete up to this index
-	BehindSeconds float64   `json:"behindSeconds"` // age of the oldest change that is not in the archive
-	Snapshot      uint64    `json:"snapshot"`      // index of the newest snapshot; 0: none is known
+	ShippedIndex  uint64    `json:"shipped"`       // the archive is complete up to this index
+	LagSeconds    float64   `json:"behindSeconds"` // age of the oldest change that is not in the archive
+	SnapshotIndex uint64    `json:"snapshot"`      // index of the newest snapshot; 0: none is known
 	SnapshotTime  time.Time `json:"snapshotTime"`
 	Error         string    `json:"error,omitempty"` // error of the last attempt; empty after a success
-	Since         time.Time `json:"since"`           // time of the last successful attempt
+	LastSuccess   time.Time `json:"since"`           // time of the last successful attempt
 
-	// Ignored describes the objects that the cluster did not store, and Cut the index up to which the
+	// IgnoredObjects describes the objects that the cluster did not store, and TruncatedIndex the index up to which the
 	// archive was complete before its end was deleted. Both are from the last look at the archive.
-	Ignored string    `json:"ignored,omitempty"`
-	Cut     uint64    `json:"cut,omitempty"`
-	Found   time.Time `json:"found,omitzero"` // when one of the two was first seen
+	IgnoredObjects string    `json:"ignored,omitempty"`
+	TruncatedIndex uint64    `json:"cut,omitempty"`
+	AnomalyTime    time.Time `json:"found,omitzero"` // when one of the two was first seen
 
 	// SupersededBy is a higher incarnation of the cluster that has written to the archive, or 0.
 	SupersededBy uint64 `json:"supersededBy,omitempty"`
 	// Rehearsal reports whether this peer belongs to a rehearsal, which only reads the archive.
 	Rehearsal bool `json:"rehearsal,omitempty"`
 
-	Stores []ArchiveStore `json:"stores,omitempty"` // stores of the archive, if there are several
+	Backends []ArchiveBackend `json:"stores,omitempty"` // stores of the archive, if there are several
 
-	SnapshotSeconds float64 `json:"snapshotSeconds"`  // time between two snapshots
-	Pruned          *Pruned `json:"pruned,omitempty"` // last run of the retention, while this peer leads
+	SnapshotSeconds float64      `json:"snapshotSeconds"`  // time between two snapshots
+	LastPrune       *PruneResult `json:"pruned,omitempty"` // last run of the retention, while this peer leads
 
-	Audit *AuditArchive `json:"audit,omitempty"` // this peer's own audit log; nil until the first unseal
+	Audit *AuditArchiveStatus `json:"audit,omitempty"` // this peer's own audit log; nil until the first unseal
 }
 
-// ArchiveStore describes one of several stores of an archive. A store lags if it lacks objects that
+// ArchiveBackend describes one of several stores of an archive. A store lags if it lacks objects that
 // others have, or fails.
-type ArchiveStore struct {
-	Name    string    `json:"name"`              // address without options
-	Since   time.Time `json:"since,omitzero"`    // time since which it lags; zero if it does not
-	Objects int       `json:"objects,omitempty"` // number of missing objects at the last comparison
-	Bytes   int64     `json:"bytes,omitempty"`   // their size
-	Error   string    `json:"error,omitempty"`   // last error, if there was one since then
+type ArchiveBackend struct {
+	Name           string    `json:"name"`              // address without options
+	LaggingSince   time.Time `json:"since,omitzero"`    // time since which it lags; zero if it does not
+	MissingObjects int       `json:"objects,omitempty"` // number of missing objects at the last comparison
+	MissingBytes   int64     `json:"bytes,omitempty"`   // their size
+	Error          string    `json:"error,omitempty"`   // last error, if there was one since then
 }
 
-// AuditArchive describes the copies of a peer's audit log in the archive.
-type AuditArchive struct {
-	Waiting int       `json:"waiting"`         // number of closed files that are not in the archive yet
-	Error   string    `json:"error,omitempty"` // error of the last attempt; empty after a success
-	Since   time.Time `json:"since"`           // time of the last successful attempt
+// AuditArchiveStatus describes the copies of a peer's audit log in the archive.
+type AuditArchiveStatus struct {
+	PendingFiles int       `json:"waiting"`         // number of closed files that are not in the archive yet
+	Error        string    `json:"error,omitempty"` // error of the last attempt; empty after a success
+	LastSuccess  time.Time `json:"since"`           // time of the last successful attempt
 }

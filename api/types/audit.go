@@ -15,9 +15,9 @@ type AuditSearchRequest struct {
 	Next string `json:"next,omitempty"`
 }
 
-// AuditSearchAnswer is one page of the result. The pages of a search are in the order of time, as far
+// AuditSearchResponse is one page of the result. The pages of a search are in the order of time, as far
 // as the clocks of the peers agree.
-type AuditSearchAnswer struct {
+type AuditSearchResponse struct {
 	Records []AuditRecord `json:"records"`
 	// Next is an opaque cursor that continues the search. It is missing on the last page. A page before
 	// the last may have no records.
@@ -32,22 +32,22 @@ type AuditSearchAnswer struct {
 // hashes, unless the peers write them in the clear. Name is the path of a secret, for callers that may
 // list all secrets.
 type AuditRecord struct {
-	Seq      uint64    `json:"seq"`
-	Time     time.Time `json:"time"`
-	Peer     string    `json:"peer"`
-	Request  string    `json:"request,omitempty"` // id of the request
-	Caller   string    `json:"caller,omitempty"`  // SPIFFE id
-	Op       string    `json:"op"`
-	Phase    string    `json:"phase,omitempty"`
-	Path     string    `json:"path,omitempty"`
-	Name     string    `json:"name,omitempty"`
-	Decision string    `json:"decision,omitempty"`
-	By       string    `json:"by,omitempty"` // role or policy that allowed it
-	Result   string    `json:"result,omitempty"`
-	Version  uint64    `json:"version,omitempty"`
-	Index    uint64    `json:"index,omitempty"`
-	Detail   string    `json:"detail,omitempty"`
-	Count    uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
+	Seq       uint64    `json:"seq"`
+	Time      time.Time `json:"time"`
+	Peer      string    `json:"peer"`
+	Request   string    `json:"request,omitempty"` // id of the request
+	Caller    string    `json:"caller,omitempty"`  // SPIFFE id
+	Op        string    `json:"op"`
+	Phase     string    `json:"phase,omitempty"`
+	Path      string    `json:"path,omitempty"`
+	Name      string    `json:"name,omitempty"`
+	Decision  string    `json:"decision,omitempty"`
+	AllowedBy string    `json:"by,omitempty"` // role or policy that allowed it
+	Result    string    `json:"result,omitempty"`
+	Version   uint64    `json:"version,omitempty"`
+	Index     uint64    `json:"index,omitempty"`
+	Detail    string    `json:"detail,omitempty"`
+	Count     uint64    `json:"count,omitempty"` // refused requests of a series, which have no record each
 }
 
 // AuditGap is a part of a peer's log that a search could not read.
@@ -64,7 +64,7 @@ type AuditGap struct {
 
 // Reasons of an AuditGap. The first four also mean that the archive lacks the records.
 const (
-	GapSilent      = "silent"      // the peer did not answer
+	GapUnreachable = "silent"      // the peer did not answer
 	GapRemoved     = "removed"     // the peer is not a member any more
 	GapMoved       = "moved"       // the files are not in the peer's directory any more
 	GapLost        = "lost"        // the peer found its log cut or absent when it started

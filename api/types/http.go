@@ -1,7 +1,7 @@
 package types
 
-// RoutesOfOperators is the prefix of the routes that even a drained peer answers.
-const RoutesOfOperators = "/v1/sys/"
+// AdminRoutePrefix is the prefix of the routes that even a drained peer answers.
+const AdminRoutePrefix = "/v1/sys/"
 
 // Headers of native and SPIKE routes.
 const (
@@ -30,13 +30,13 @@ const (
 
 // Headers for consistency, on native and SPIKE routes.
 const (
-	// HeaderToken is the header for index tokens. Every answer of an unsealed peer has the token of
-	// its state. A read of level AtIndex sends the token that its answer must cover. Tokens are
+	// HeaderIndexToken is the header for index tokens. Every answer of an unsealed peer has the token of
+	// its state. A read of level ConsistencyIndex sends the token that its answer must cover. Tokens are
 	// opaque and valid for one cluster only.
-	HeaderToken = "Spike-Index-Token"
-	// HeaderConsistency selects the level of a read: Linearizable (the default) or AtIndex.
+	HeaderIndexToken = "Spike-Index-Token"
+	// HeaderConsistency selects the level of a read: Linearizable (the default) or ConsistencyIndex.
 	HeaderConsistency = "Spike-Consistency"
 
-	Linearizable = "linearizable"
-	AtIndex      = "index"
+	ConsistencyLinearizable = "linearizable"
+	ConsistencyIndex        = "index"
 )

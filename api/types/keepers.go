@@ -8,25 +8,25 @@ const (
 	RouteKeepersVerify = "/v1/sys/keepers/verify"
 )
 
-// KeepersAnswer describes the Keepers as the asked peer found them.
-type KeepersAnswer struct {
+// KeepersResponse describes the Keepers as the asked peer found them.
+type KeepersResponse struct {
 	ShareSet   string       `json:"shareSet"`             // id of the committed set
 	PendingSet string       `json:"pendingSet,omitempty"` // id of a set that is begun but not committed
 	Shares     int          `json:"shares"`
 	Threshold  int          `json:"threshold"`
-	Good       int          `json:"good"` // Keepers that have proven that they hold their share
+	Verified   int          `json:"good"` // Keepers that have proven that they hold their share
 	Keepers    []KeeperInfo `json:"keepers"`
 }
 
 // KeeperInfo describes one Keeper. If the Keeper does not answer, its own statements are
-// missing (see Silence).
+// missing (see UnreachableReason).
 type KeeperInfo struct {
 	KeeperStatus
-	Silence string        `json:"silence,omitempty"` // reason why the Keeper's own statements are missing
-	Version string        `json:"version,omitempty"`
-	Started *time.Time    `json:"started,omitempty"`
-	Holds   []KeeperSlot  `json:"holds"`
-	Askers  []KeeperAsker `json:"askers"` // identities that sent it requests recently, latest first
+	UnreachableReason string         `json:"silence,omitempty"` // reason why the Keeper's own statements are missing
+	Version           string         `json:"version,omitempty"`
+	Started           *time.Time     `json:"started,omitempty"`
+	Shares            []KeeperShare  `json:"holds"`
+	Callers           []KeeperCaller `json:"askers"` // identities that sent it requests recently, latest first
 }
 
 // KeeperStatus describes one Keeper as the asked peer found it.
@@ -41,15 +41,15 @@ type KeeperStatus struct {
 	LastContact *time.Time `json:"lastContact,omitempty"`
 }
 
-// KeeperSlot is a share that a Keeper claims to hold.
-type KeeperSlot struct {
+// KeeperShare is a share that a Keeper claims to hold.
+type KeeperShare struct {
 	Set     string `json:"set"`
 	Index   int    `json:"index"`
 	Current bool   `json:"current"` // false: the set is begun but not committed
 }
 
-// KeeperAsker is an identity that sent requests to a Keeper.
-type KeeperAsker struct {
+// KeeperCaller is an identity that sent requests to a Keeper.
+type KeeperCaller struct {
 	Peer    string    `json:"peer"` // SPIFFE id
 	Op      string    `json:"op"`   // fetch, place, prove, …
 	Count   uint64    `json:"count"`

@@ -11,8 +11,8 @@ const (
 	RouteKeyRekeyCancel = "/v1/sys/keys/rekey/cancel"
 )
 
-// KeysAnswer describes the keys of the cluster, without the keys themselves.
-type KeysAnswer struct {
+// KeysResponse describes the keys of the cluster, without the keys themselves.
+type KeysResponse struct {
 	Epochs []KeyEpoch `json:"epochs"`
 	// Stale is the number of records under a retired data key. They are being re-encrypted. Records
 	// is the number of records under any data key.
@@ -55,8 +55,8 @@ type PruneKeysRequest struct {
 	Before time.Time `json:"before"`
 }
 
-// PruneKeysAnswer holds the number of deleted keys.
-type PruneKeysAnswer struct {
+// PruneKeysResponse holds the number of deleted keys.
+type PruneKeysResponse struct {
 	Pruned int `json:"pruned"`
 }
 
@@ -75,7 +75,7 @@ type RekeyRequest struct {
 	Force            bool     `json:"force,omitempty"`            // permits it although some members are silent
 }
 
-// CancelAnswer holds the id of the cancelled share set, or "" if none was pending.
-type CancelAnswer struct {
+// CancelRekeyResponse holds the id of the cancelled share set, or "" if none was pending.
+type CancelRekeyResponse struct {
 	ShareSet string `json:"shareSet,omitempty"`
 }

@@ -16,8 +16,8 @@ type ListRequest struct {
 	After string `json:"after,omitempty"`
 }
 
-// ListAnswer holds one page of names, sorted by their bytes. If More is set, others follow.
-type ListAnswer struct {
+// ListResponse holds one page of names, sorted by their bytes. If More is set, others follow.
+type ListResponse struct {
 	Keys  []string `json:"keys"`
 	Index uint64   `json:"index"`
 	More  bool     `json:"more,omitempty"`

@@ -13,9 +13,9 @@ const (
 
 // Reasons of conflicts that disappear with time.
 const (
-	ReasonNotCaughtUp    = "not_caught_up"    // the learner to promote lags behind, or has no keys yet
-	ReasonDraining       = "draining"         // the asked peer is being drained
-	ReasonChangeUnderWay = "change_under_way" // another change of the members is in progress
+	ReasonNotCaughtUp      = "not_caught_up"    // the learner to promote lags behind, or has no keys yet
+	ReasonDraining         = "draining"         // the asked peer is being drained
+	ReasonChangeInProgress = "change_under_way" // another change of the members is in progress
 )
 
 // ReasonRemoved means that the peer is no longer a member of the cluster.

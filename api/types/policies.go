@@ -25,13 +25,13 @@ type Policy struct {
 	Updated     *time.Time     `json:"updatedTime,omitempty" yaml:"-"`
 }
 
-// NameRequest names a policy.
-type NameRequest struct {
+// PolicyNameRequest names a policy.
+type PolicyNameRequest struct {
 	Name string `json:"name"`
 }
 
-// PoliciesAnswer holds policies, sorted by name.
-type PoliciesAnswer struct {
+// PoliciesResponse holds policies, sorted by name.
+type PoliciesResponse struct {
 	Policies []Policy `json:"policies"`
 }
 
@@ -41,8 +41,8 @@ type RightsRequest struct {
 	Path     string `json:"path"`
 }
 
-// RightsAnswer has the rights of an identity to a path.
-type RightsAnswer struct {
+// RightsResponse has the rights of an identity to a path.
+type RightsResponse struct {
 	SPIFFEID string  `json:"spiffeId"`
 	Role     string  `json:"role,omitempty"`
 	Rights   []Right `json:"rights"`
@@ -52,5 +52,5 @@ type RightsAnswer struct {
 // learn which one that is.
 type Right struct {
 	Permission string `json:"permission"`
-	By         string `json:"by,omitempty"`
+	GrantedBy  string `json:"by,omitempty"`
 }

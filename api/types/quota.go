@@ -21,7 +21,7 @@ type QuotaStatus struct {
 	Secrets uint64 `json:"secrets"`
 }
 
-// QuotasAnswer lists all quotas.
-type QuotasAnswer struct {
+// QuotasResponse lists all quotas.
+type QuotasResponse struct {
 	Quotas []QuotaStatus `json:"quotas"`
 }

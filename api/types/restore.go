@@ -4,7 +4,7 @@ import "time"
 
 // RouteSnapshotRestore plans a restore of the archive into the running cluster. With the code
 // of a plan, it carries that plan out. The answer consists of lines of JSON, each a
-// RestoreLine.
+// RestoreEvent.
 const RouteSnapshotRestore = "/v1/sys/snapshots/restore"
 
 // RestoreArchiveRequest selects the state of the archive to restore.
@@ -25,15 +25,15 @@ type Selection struct {
 	Prefix string `json:"prefix,omitempty"` // text that the paths begin with
 }
 
-// RestoreLine is one line of the answer. The last line holds a plan or a failure. Without that
+// RestoreEvent is one line of the answer. The last line holds a plan or a failure. Without that
 // line, the answer is incomplete.
-type RestoreLine struct {
+type RestoreEvent struct {
 	Step  string `json:"step,omitempty"` // "reading" the archive, "staging" its records, or "writing" secrets
 	Done  uint64 `json:"done,omitempty"` // number of objects or records
 	Total uint64 `json:"total,omitempty"`
 
-	Plan    *RestorePlan `json:"plan,omitempty"`
-	Failure *Failure     `json:"failure,omitempty"`
+	Plan  *RestorePlan   `json:"plan,omitempty"`
+	Error *ErrorResponse `json:"failure,omitempty"`
 }
 
 // RestorePlan describes the effect of a restore, before or after it.
@@ -68,17 +68,17 @@ type RestorePlan struct {
 
 // RecordChanges counts the records that a restore adds, removes and changes.
 type RecordChanges struct {
-	Appear uint64 `json:"appear"`
-	Vanish uint64 `json:"vanish"`
-	Change uint64 `json:"change"`
+	Added   uint64 `json:"appear"`
+	Removed uint64 `json:"vanish"`
+	Changed uint64 `json:"change"`
 }
 
 // RecordNames has the names of the records that RecordChanges counts. Each list is sorted, and ends
 // after MaxPlanNames names.
 type RecordNames struct {
-	Appear []string `json:"appear,omitempty"`
-	Vanish []string `json:"vanish,omitempty"`
-	Change []string `json:"change,omitempty"`
+	Added   []string `json:"appear,omitempty"`
+	Removed []string `json:"vanish,omitempty"`
+	Changed []string `json:"change,omitempty"`
 }
 
 // MaxPlanNames is the greatest length of a list in RecordNames.

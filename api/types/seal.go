@@ -35,17 +35,17 @@ type RecoverRequest struct {
 	OneHolder  bool     `json:"oneHolder,omitempty"`
 }
 
-// RecoverAnswer holds the recovery files, in the order of their shares.
-type RecoverAnswer struct {
+// RecoverResponse holds the recovery files, in the order of their shares.
+type RecoverResponse struct {
 	Files []RecoveryFile `json:"files"`
 }
 
 // RecoveryFile is the file of one share.
 type RecoveryFile struct {
-	Share   int    `json:"share,omitempty"` // number of the share, from 1
-	Name    string `json:"name"`
-	For     string `json:"for"`
-	Content string `json:"content"`
+	Share     int    `json:"share,omitempty"` // number of the share, from 1
+	Name      string `json:"name"`
+	Recipient string `json:"for"`
+	Content   string `json:"content"`
 }
 
 // RecoveryWrittenRequest reports that the files of all shares of a set are on disk.
@@ -53,9 +53,9 @@ type RecoveryWrittenRequest struct {
 	ShareSet string `json:"shareSet"` // id of the set, in hex
 }
 
-// RestoreRequest submits one share. Cluster and Set are the ids (16 bytes) of its cluster and
+// SubmitShareRequest submits one share. Cluster and Set are the ids (16 bytes) of its cluster and
 // share set, if known.
-type RestoreRequest struct {
+type SubmitShareRequest struct {
 	Index   int    `json:"index"`
 	Share   []byte `json:"share"`
 	Cluster []byte `json:"cluster,omitempty"`
@@ -63,18 +63,18 @@ type RestoreRequest struct {
 }
 
 // String omits the share, so that it never appears in logs.
-func (r RestoreRequest) String() string { return fmt.Sprintf("share %d (withheld)", r.Index) }
+func (r SubmitShareRequest) String() string { return fmt.Sprintf("share %d (withheld)", r.Index) }
 
 // GoString omits the share, so that it never appears in logs.
-func (r RestoreRequest) GoString() string { return r.String() }
+func (r SubmitShareRequest) GoString() string { return r.String() }
 
 // Wipe overwrites the share.
-func (r RestoreRequest) Wipe() { clear(r.Share) }
+func (r SubmitShareRequest) Wipe() { clear(r.Share) }
 
-// RestoreAnswer describes the progress of a restore from shares.
-type RestoreAnswer struct {
+// SubmitShareResponse describes the progress of a restore from shares.
+type SubmitShareResponse struct {
 	Collected int   `json:"collected"`
 	Remaining int   `json:"remaining"`
-	Given     []int `json:"given"` // numbers of the shares collected so far
+	Submitted []int `json:"given"` // numbers of the shares collected so far
 	Restored  bool  `json:"restored"`
 }

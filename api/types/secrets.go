@@ -37,8 +37,8 @@ type VersionsRequest struct {
 	Versions []secret.Version `json:"versions,omitzero"` // nil: the newest; an empty list is refused
 }
 
-// ChangeAnswer is the result of a change.
-type ChangeAnswer struct {
+// ChangeResponse is the result of a change.
+type ChangeResponse struct {
 	Version  secret.Version   `json:"version,omitempty"`
 	Versions []secret.Version `json:"versions,omitempty"`
 	Index    uint64           `json:"index"`
@@ -54,8 +54,8 @@ type PutRequest struct {
 	ExpectedVersion *secret.Version `json:"expectedVersion,omitempty"`
 }
 
-// SecretAnswer is one version of a secret.
-type SecretAnswer struct {
+// SecretResponse is one version of a secret.
+type SecretResponse struct {
 	Values  json.RawMessage `json:"values"`           // JSON object
 	Binary  []string        `json:"binary,omitempty"` // as in PutRequest
 	Version secret.Version  `json:"version"`
@@ -63,8 +63,8 @@ type SecretAnswer struct {
 	Index   uint64          `json:"index"`
 }
 
-// MetadataAnswer describes a secret and all its versions.
-type MetadataAnswer struct {
+// MetadataResponse describes a secret and all its versions.
+type MetadataResponse struct {
 	CurrentVersion secret.Version `json:"currentVersion"` // the newest; 0: there is none yet
 	OldestVersion  secret.Version `json:"oldestVersion"`
 	Created        time.Time      `json:"createdTime"`
@@ -75,12 +75,12 @@ type MetadataAnswer struct {
 	// DeleteAfterSeconds is the time from a put to the deletion of its version. 0 means never.
 	DeleteAfterSeconds uint64            `json:"deleteAfterSeconds"`
 	Custom             map[string]string `json:"custom"`
-	Versions           []VersionAnswer   `json:"versions"`
+	Versions           []VersionInfo     `json:"versions"`
 	Index              uint64            `json:"index"`
 }
 
-// VersionAnswer describes one version.
-type VersionAnswer struct {
+// VersionInfo describes one version.
+type VersionInfo struct {
 	Version   secret.Version `json:"version"`
 	Created   time.Time      `json:"createdTime"`
 	Deleted   *time.Time     `json:"deletedTime"`
@@ -117,14 +117,14 @@ type TransactRequest struct {
 	Operations []Operation `json:"operations"`
 }
 
-// TransactAnswer has one result per operation, in order.
-type TransactAnswer struct {
-	Operations []OperationAnswer `json:"operations"`
+// TransactResponse has one result per operation, in order.
+type TransactResponse struct {
+	Operations []OperationResult `json:"operations"`
 	Index      uint64            `json:"index"`
 }
 
-// OperationAnswer is the result of one operation.
-type OperationAnswer struct {
+// OperationResult is the result of one operation.
+type OperationResult struct {
 	Op       string           `json:"op"`
 	Path     string           `json:"path"`
 	Version  secret.Version   `json:"version,omitempty"`

@@ -10,7 +10,7 @@ const (
 type Settings struct {
 	MaxVersions     uint32 `json:"maxVersions"` // limit for secrets created from now on
 	StateLimitBytes uint64 `json:"stateLimitBytes"`
-	WireRecovery    bool   `json:"wireRecovery"` // recovery shares in plaintext on the SPIKE protocol
+	SpikeRecovery   bool   `json:"wireRecovery"` // recovery shares in plaintext on the SPIKE protocol
 	IndexReads      bool   `json:"indexReads"`   // reads of level "index"
 	Index           uint64 `json:"index"`
 
@@ -24,7 +24,7 @@ type Settings struct {
 type SettingsRequest struct {
 	MaxVersions     *uint32 `json:"maxVersions,omitempty"`
 	StateLimitBytes *uint64 `json:"stateLimitBytes,omitempty"`
-	WireRecovery    *bool   `json:"wireRecovery,omitempty"`
+	SpikeRecovery   *bool   `json:"wireRecovery,omitempty"`
 	IndexReads      *bool   `json:"indexReads,omitempty"`
 
 	ArchiveSnapshotSeconds *uint64 `json:"archiveSnapshotSeconds,omitempty"`

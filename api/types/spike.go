@@ -2,12 +2,12 @@ package types
 
 // Routes of the SPIKE protocol. The query parameter "action" selects the operation.
 const (
-	WireSecrets  = "/v1/store/secrets"
-	WireMetadata = "/v1/store/secrets/metadata"
-	WirePolicy   = "/v1/acl/policy"
-	WireEncrypt  = "/v1/cipher/encrypt"
-	WireDecrypt  = "/v1/cipher/decrypt"
-	WireRecover  = "/v1/operator/recover"
-	WireRestore  = "/v1/operator/restore"
-	WireVerify   = "/v1/bootstrap/verify"
+	SpikeRouteSecrets  = "/v1/store/secrets"
+	SpikeRouteMetadata = "/v1/store/secrets/metadata"
+	SpikeRoutePolicy   = "/v1/acl/policy"
+	SpikeRouteEncrypt  = "/v1/cipher/encrypt"
+	SpikeRouteDecrypt  = "/v1/cipher/decrypt"
+	SpikeRouteRecover  = "/v1/operator/recover"
+	SpikeRouteRestore  = "/v1/operator/restore"
+	SpikeRouteVerify   = "/v1/bootstrap/verify"
 )

@@ -12,8 +12,8 @@ const (
 type Health struct {
 	Peer        string `json:"peer"`
 	Formed      bool   `json:"formed"`      // the cluster exists
-	Current     bool   `json:"current"`     // this peer has learnt the state from a majority since its start
-	Initialised bool   `json:"initialised"` // the cluster has a root key; valid only if Current is set
+	Synced      bool   `json:"current"`     // this peer has learnt the state from a majority since its start
+	Initialized bool   `json:"initialised"` // the cluster has a root key; valid only if Current is set
 	Sealed      bool   `json:"sealed"`      // this peer has no keys
 	Leader      bool   `json:"leader"`
 	LeaderKnown bool   `json:"leaderKnown"`       // a leader exists, this peer or another
@@ -24,70 +24,70 @@ type Health struct {
 
 // Status describes the whole cluster as one peer sees it.
 type Status struct {
-	AskedPeer string `json:"askedPeer"`
-	// Outdated is set if no majority answered the asked peer. Its data may then lack acknowledged
+	RespondingPeer string `json:"askedPeer"`
+	// Stale is set if no majority answered the asked peer. Its data may then lack acknowledged
 	// changes.
-	Outdated    bool   `json:"outdated,omitempty"`
+	Stale       bool   `json:"outdated,omitempty"`
 	ClusterID   string `json:"clusterId"`
 	Incarnation uint64 `json:"incarnation"`
 	Leader      string `json:"leader"`
 	Term        uint64 `json:"term"`
-	// Level is the format level in use: the lowest that any member supported when the level last
+	// FormatLevel is the format level in use: the lowest that any member supported when the level last
 	// rose.
-	Level       uint32 `json:"level"`
-	Initialised bool   `json:"initialised"`
+	FormatLevel uint32 `json:"level"`
+	Initialized bool   `json:"initialised"`
 	Sealed      bool   `json:"sealedByOperator"`
 	Threshold   int    `json:"threshold"`
 	Shares      int    `json:"shares"`
-	// Tolerance is the number of voters that may still fail, whichever they are. The others must be
+	// FailureTolerance is the number of voters that may still fail, whichever they are. The others must be
 	// a majority, and one of them must have keys.
-	Tolerance  int    `json:"failureTolerance"`
-	Secrets    int    `json:"secrets"`
-	Policies   int    `json:"policies"`
-	StateBytes uint64 `json:"stateBytes"`
-	StateLimit uint64 `json:"stateLimitBytes"`
+	FailureTolerance int    `json:"failureTolerance"`
+	Secrets          int    `json:"secrets"`
+	Policies         int    `json:"policies"`
+	StateBytes       uint64 `json:"stateBytes"`
+	StateLimit       uint64 `json:"stateLimitBytes"`
 	// Quotas is the number of quotas, and FullestQuota the highest used part of a limit (1: full).
 	Quotas       int            `json:"quotas"`
 	FullestQuota float64        `json:"fullestQuota"`
 	Peers        []PeerStatus   `json:"peers"`
 	Keepers      []KeeperStatus `json:"keepers"`
 	Alarms       []Alarm        `json:"alarms,omitempty"` // alarms of the whole cluster; PeerStatus has the others
-	// Drill is the last drill, and Verified the last successful one. They are missing if there was
+	// LastDrill is the last drill, and LastSuccessfulDrill the last successful one. They are missing if there was
 	// none.
-	Drill    *DrillAnswer `json:"drill,omitempty"`
-	Verified *DrillAnswer `json:"verified,omitempty"`
+	LastDrill           *DrillResponse `json:"drill,omitempty"`
+	LastSuccessfulDrill *DrillResponse `json:"verified,omitempty"`
 }
 
 // PeerStatus describes one peer. If Reachable is false, it has only what the asked peer knows.
 type PeerStatus struct {
-	ID           string    `json:"id"`
-	Address      string    `json:"address"` // address of its peer port
-	Reachable    bool      `json:"reachable"`
-	State        string    `json:"state"` // leader, follower, candidate, forming, …
-	Voter        bool      `json:"voter"`
-	Sealed       bool      `json:"sealed"`
-	Draining     bool      `json:"draining,omitempty"` // in maintenance: votes, but does not serve or lead
-	Reason       string    `json:"reason,omitempty"`   // reason why it does not serve
-	Term         uint64    `json:"term"`
-	CommitIndex  uint64    `json:"commitIndex"`
-	AppliedIndex uint64    `json:"appliedIndex"`
-	Lag          uint64    `json:"lag"`                // committed entries that it has not applied
-	LastContact  float64   `json:"lastContactSeconds"` // time since it heard the leader; 0 on the leader, -1: never
-	LastTerm     uint64    `json:"lastTerm"`           // term of the newest entry, committed or not
-	LastIndex    uint64    `json:"lastIndex"`          // index of that entry
-	DataHash     string    `json:"dataHash"`           // hash of secrets and policies at AppliedIndex
-	StateHash    string    `json:"stateHash"`          // hash of the whole state at AppliedIndex
-	AuditCount   uint64    `json:"auditRecords"`
-	AuditAnchor  string    `json:"auditAnchor"` // count:head, as stored in the cluster's state
-	AuditFault   string    `json:"auditFault,omitempty"`
-	AuditFailed  bool      `json:"auditFailed,omitempty"` // it cannot write its audit log, and so answers nothing
-	SVIDExpiry   time.Time `json:"svidExpiry"`
-	Version      string    `json:"version"`
-	Level        uint32    `json:"level"` // newest format level that it supports
-	Damaged      int       `json:"damagedRecords,omitempty"`
-	Alarms       []Alarm   `json:"alarms,omitempty"`   // active alarms
-	ShareSet     string    `json:"shareSet,omitempty"` // id of the set whose root key it uses; missing while it has none
-	Keepers      []string  `json:"keepers,omitempty"`  // configured Keepers, with or without a share
+	ID             string    `json:"id"`
+	Address        string    `json:"address"` // address of its peer port
+	Reachable      bool      `json:"reachable"`
+	State          string    `json:"state"` // leader, follower, candidate, forming, …
+	Voter          bool      `json:"voter"`
+	Sealed         bool      `json:"sealed"`
+	Draining       bool      `json:"draining,omitempty"` // in maintenance: votes, but does not serve or lead
+	Reason         string    `json:"reason,omitempty"`   // reason why it does not serve
+	Term           uint64    `json:"term"`
+	CommitIndex    uint64    `json:"commitIndex"`
+	AppliedIndex   uint64    `json:"appliedIndex"`
+	Lag            uint64    `json:"lag"`                // committed entries that it has not applied
+	LastContact    float64   `json:"lastContactSeconds"` // time since it heard the leader; 0 on the leader, -1: never
+	LastTerm       uint64    `json:"lastTerm"`           // term of the newest entry, committed or not
+	LastIndex      uint64    `json:"lastIndex"`          // index of that entry
+	DataHash       string    `json:"dataHash"`           // hash of secrets and policies at AppliedIndex
+	StateHash      string    `json:"stateHash"`          // hash of the whole state at AppliedIndex
+	AuditCount     uint64    `json:"auditRecords"`
+	AuditAnchor    string    `json:"auditAnchor"` // count:head, as stored in the cluster's state
+	AuditFault     string    `json:"auditFault,omitempty"`
+	AuditFailed    bool      `json:"auditFailed,omitempty"` // it cannot write its audit log, and so answers nothing
+	SVIDExpiry     time.Time `json:"svidExpiry"`
+	Version        string    `json:"version"`
+	FormatLevel    uint32    `json:"level"` // newest format level that it supports
+	DamagedRecords int       `json:"damagedRecords,omitempty"`
+	Alarms         []Alarm   `json:"alarms,omitempty"`   // active alarms
+	ShareSet       string    `json:"shareSet,omitempty"` // id of the set whose root key it uses; missing while it has none
+	Keepers        []string  `json:"keepers,omitempty"`  // configured Keepers, with or without a share
 	// Archive describes the shipping at the peer that ships to the archive. At other peers, it only
 	// says that an archive is configured.
 	Archive *ArchiveStatus `json:"archive,omitempty"`

@@ -17,16 +17,16 @@ type WatchRequest struct {
 	// After is the index of any earlier answer of the cluster. The answer has the changes after it.
 	// 0 means "from now on".
 	After uint64 `json:"after,omitempty"`
-	// Incarnation is that of the WatchAnswer with the index After. If it is 0, it is not checked.
+	// Incarnation is that of the WatchResponse with the index After. If it is 0, it is not checked.
 	Incarnation uint64 `json:"incarnation,omitempty"`
 	// WaitSeconds is the longest wait for a change. Values above 20 mean 20.
 	WaitSeconds uint32 `json:"waitSeconds,omitempty"`
 }
 
-// WatchAnswer holds all changes after the requested index up to Index, possibly none. It never
+// WatchResponse holds all changes after the requested index up to Index, possibly none. It never
 // splits an entry of the log, and keeps the order of the log. The next request continues after
 // Index, at any peer.
-type WatchAnswer struct {
+type WatchResponse struct {
 	Events      []Event `json:"events"`
 	Index       uint64  `json:"index"`
 	Incarnation uint64  `json:"incarnation"`

@@ -19,27 +19,27 @@ import (
 )
 
 const (
-	connectWithin  = 3 * time.Second // for TCP, and again for TLS
-	maxAnswerBytes = 4 << 20
+	connectTimeout   = 3 * time.Second // for TCP, and again for TLS
+	maxResponseBytes = 4 << 20
 )
 
 // Client calls the control port of a set of gateways. It is safe for concurrent use.
 //
 // A call tries the addresses in order, each once, until a gateway is available. The caller's
 // context bounds the call. Every error is a *secret.Error. A change whose answer is lost is not
-// sent again, and fails with secret.CodeUnknown.
+// sent again, and fails with secret.CodeOutcomeUnknown.
 type Client struct {
 	addresses []string
 	transport *http.Transport
 }
 
 // NewClient returns a client for addresses of the form https://host:port or host:port. config
-// must present the caller's SVID, and should accept only identity.Gateway.
+// must present the caller's SVID, and should accept only identity.AuthorizeGateway.
 func NewClient(addresses []string, config *tls.Config) *Client {
 	return &Client{slices.Clone(addresses), &http.Transport{
-		DialContext:         (&net.Dialer{Timeout: connectWithin}).DialContext,
+		DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
 		TLSClientConfig:     config.Clone(),
-		TLSHandshakeTimeout: connectWithin,
+		TLSHandshakeTimeout: connectTimeout,
 		ForceAttemptHTTP2:   true,
 		// Calls are rare. A new connection has the newest SVID, and shows that the gateway is
 		// alive before a change is sent.
@@ -82,11 +82,11 @@ func call[A any](ctx context.Context, c *Client, route string, request any) (non
 	}
 	var failure *secret.Error
 	for _, address := range c.addresses {
-		var answer A
-		e := c.post(ctx, address, route, body, &answer)
+		var response A
+		e := c.post(ctx, address, route, body, &response)
 		switch {
 		case e == nil:
-			return answer, nil
+			return response, nil
 		case e.Code != secret.CodeUnavailable:
 			return none, e
 		case failure == nil || e.Cause == nil: // a gateway's own reason says more than silence
@@ -108,7 +108,7 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 	lost := func(cause error) *secret.Error {
 		e := secret.Errorf(secret.CodeUnavailable, "the gateway %s does not answer", address)
 		if isConnected.Load() && route != RouteCredentials && route != RouteStatus {
-			e.Code = secret.CodeUnknown
+			e.Code = secret.CodeOutcomeUnknown
 			e.Message += "; the change may have been made: see 'spikectl object store status'"
 		}
 		e.Cause = cause
@@ -128,7 +128,7 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 		return lost(err)
 	}
 	defer response.Body.Close()
-	decoder := json.NewDecoder(io.LimitReader(response.Body, maxAnswerBytes))
+	decoder := json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes))
 	if response.StatusCode == http.StatusOK {
 		if err := decoder.Decode(answer); err != nil {
 			return lost(err)

@@ -31,14 +31,14 @@ func TestClientTriesTheNextGatewayOnlyWhenThatIsSafe(t *testing.T) {
 		"dead":        {"127.0.0.1:1", "", ""},
 		"unavailable": {serve(503, `{"code":"unavailable"}`).URL, "", ""},
 		"refusing":    {serve(403, `{"code":"denied"}`).URL, secret.CodeDenied, secret.CodeDenied},
-		"answer lost": {serve(0, "").URL, "", secret.CodeUnknown},
-		"answer cut":  {serve(200, `{"due":`).URL, "", secret.CodeUnknown},
-		"no reason":   {serve(502, "").URL, "", secret.CodeUnknown},
+		"answer lost": {serve(0, "").URL, "", secret.CodeOutcomeUnknown},
+		"answer cut":  {serve(200, `{"due":`).URL, "", secret.CodeOutcomeUnknown},
+		"no reason":   {serve(502, "").URL, "", secret.CodeOutcomeUnknown},
 		"no TLS":      {"http://127.0.0.1:1", secret.CodeInvalid, secret.CodeInvalid},
 	} {
 		cl := objects.NewClient([]string{c.first, good.URL}, config)
 		status, err := cl.Status(t.Context())
-		if secret.CodeOf(err) != c.read || err == nil && status.Due != 7 {
+		if secret.CodeOf(err) != c.read || err == nil && status.PendingRepairs != 7 {
 			t.Errorf("%s: read: %+v, %v", name, status, err)
 		}
 		if _, err := cl.Remove(t.Context(), objects.RemoveRequest{}); secret.CodeOf(err) != c.change {

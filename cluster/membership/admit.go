@@ -15,12 +15,12 @@ import (
 // Admit answers whether a peer is a member, and whether it votes. A member may ask on behalf of
 // another peer.
 func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
-	from, err := mux.Caller(ctx)
+	from, err := mux.CallerID(ctx)
 	if err != nil {
 		return nil, err
 	}
 	id, inc, formed := ms.Identity()
-	resp := &peerpb.AdmitResponse{ClusterId: id[:], Incarnation: inc, Succeeds: succeeds(ms.marker.Load())}
+	resp := &peerpb.AdmitResponse{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.marker.Load())}
 	ms.compareIncarnation(from, req.GetScope())
 	if !formed || !ms.running.Load() || ms.ctx.Err() != nil || ms.removed.Load() {
 		return &peerpb.AdmitResponse{}, nil
@@ -29,38 +29,38 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 		resp.Verdict = peerpb.AdmitResponse_VERDICT_WRONG_ID
 		return resp, nil
 	}
-	if sc := req.GetScope(); sc != nil && !ms.Ours(sc) {
+	if sc := req.GetScope(); sc != nil && !ms.IsOwnCluster(sc) {
 		resp.Verdict = peerpb.AdmitResponse_VERDICT_FOREIGN
 		return resp, nil
 	}
-	ms.announce(req.GetId(), req.GetAddress())
-	if ms.log.Leads() == 0 {
-		leader := ms.log.Leader()
+	ms.recordAnnouncedAddress(req.GetId(), req.GetAddress())
+	if ms.log.LeaderTerm() == 0 {
+		leader := ms.log.LeaderID()
 		// A question is forwarded only once.
 		if leader == "" || leader == from || ms.IsMember(from) && from != req.GetId() {
 			return &peerpb.AdmitResponse{}, nil
 		}
-		resp, err := ms.askAdmit(ctx, leader, req)
+		resp, err := ms.sendAdmit(ctx, leader, req)
 		if err != nil {
 			return &peerpb.AdmitResponse{}, nil
 		}
 		return resp, nil
 	}
-	if err := ms.log.Confirm(ctx); err != nil {
+	if err := ms.log.ConfirmLeadership(ctx); err != nil {
 		return &peerpb.AdmitResponse{}, nil
 	}
 	uses := uint32(0)
-	if ms.cfg.Levels != nil {
-		_, uses = ms.cfg.Levels()
+	if ms.cfg.FormatLevels != nil {
+		_, uses = ms.cfg.FormatLevels()
 	}
 	tooOld := req.GetLevel() != 0 && req.GetLevel() < uses
 	if !tooOld {
-		ms.welcome(ctx, req)
+		ms.autoAddLearner(ctx, req)
 	}
-	resp.Position = ms.log.Position().proto() // before the configuration, which is then not older
+	resp.Position = ms.log.LastPosition().toProto() // before the configuration, which is then not older
 	conf := ms.log.Configuration()
-	resp.Members = wireMembers(conf)
-	server, member := find(conf, req.GetId())
+	resp.Members = membersToProto(conf)
+	server, member := findServer(conf, req.GetId())
 	switch {
 	case !member:
 		resp.Verdict, resp.Members, resp.Position = peerpb.AdmitResponse_VERDICT_NO_MEMBER, nil, nil
@@ -79,14 +79,14 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 	return resp, nil
 }
 
-// OnlyMembers refuses the calls of peers that are not members. Two calls are open to all peers:
+// RequireMember refuses the calls of peers that are not members. Two calls are open to all peers:
 // Admit, and the inspection step of Form. A peer that forms a cluster may meet a peer that has
 // formed one.
-func (ms *Members) OnlyMembers(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+func (ms *Members) RequireMember(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	form, isForm := req.(*peerpb.FormRequest)
 	inspects := isForm && form.GetStep() == peerpb.FormRequest_STEP_INSPECT
 	if info.FullMethod != peerpb.Peer_Admit_FullMethodName && !inspects {
-		from, err := mux.Caller(ctx)
+		from, err := mux.CallerID(ctx)
 		if err != nil {
 			return nil, err
 		}

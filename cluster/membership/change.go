@@ -16,32 +16,32 @@ import (
 // library gets the index of the configuration that the decision was based on. So the change fails
 // when another change was made in between.
 
-// change makes the requested change, or returns the reason why it does not.
-func (ms *Members) change(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
-	if ms.log.Leads() == 0 {
+// applyChange makes the requested change, or returns the reason why it does not.
+func (ms *Members) applyChange(ctx context.Context, op peerpb.ChangeRequest_Op, id, address string) error {
+	if ms.log.LeaderTerm() == 0 {
 		return errNotLeader
 	}
 	if op == peerpb.ChangeRequest_OP_TRANSFER {
 		err := ms.log.Transfer(ctx, id)
-		if err != nil && !errors.Is(err, mux.ErrUnknownPeer) && !errors.Is(err, mux.ErrSilentPeer) && !errors.Is(err, mux.ErrNoLeader) && ctx.Err() == nil {
+		if err != nil && !errors.Is(err, mux.ErrUnknownPeer) && !errors.Is(err, mux.ErrTransferTargetNotReady) && !errors.Is(err, mux.ErrNoLeader) && ctx.Err() == nil {
 			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
 		return err
 	}
-	if !ms.changing.TryLock() {
-		return ErrChangeUnderWay
+	if !ms.changeMu.TryLock() {
+		return ErrChangeInProgress
 	}
-	defer ms.changing.Unlock()
+	defer ms.changeMu.Unlock()
 	// The configuration of a new leader may contain a change that was never committed.
-	if err := ms.log.Confirm(ctx); err != nil {
+	if err := ms.log.ConfirmLeadership(ctx); err != nil {
 		return err
 	}
 	index, _, err := ms.log.ConfigurationIndex()
 	if err != nil {
 		return err
 	}
-	now := newest{ms.log.Configuration(), index}
-	member, known := find(now.Configuration, id)
+	now := indexedConfiguration{ms.log.Configuration(), index}
+	member, known := findServer(now.Configuration, id)
 	switch {
 	case op == peerpb.ChangeRequest_OP_ADD:
 		return ms.add(ctx, now, id, address)
@@ -50,50 +50,50 @@ func (ms *Members) change(ctx context.Context, op peerpb.ChangeRequest_Op, id, a
 	case op == peerpb.ChangeRequest_OP_PROMOTE:
 		return ms.promote(ctx, now, member)
 	case op == peerpb.ChangeRequest_OP_MOVE:
-		return ms.relocate(ctx, now, member, address)
+		return ms.updateMemberAddress(ctx, now, member, address)
 	case op == peerpb.ChangeRequest_OP_DEMOTE:
-		return ms.dismiss(ctx, now, member, raft.DemoteVoter)
+		return ms.removeOrDemote(ctx, now, member, raft.DemoteVoter)
 	case op == peerpb.ChangeRequest_OP_REMOVE:
-		return ms.dismiss(ctx, now, member, raft.RemoveServer)
+		return ms.removeOrDemote(ctx, now, member, raft.RemoveServer)
 	}
 	return fmt.Errorf("%w: this version does not know the change %d", ErrInvalidChange, op)
 }
 
-// newest is the configuration that a change is based on, and its index in the log.
-type newest struct {
+// indexedConfiguration is the configuration that a change is based on, and its index in the log.
+type indexedConfiguration struct {
 	raft.Configuration
 	index uint64
 }
 
-func (ms *Members) add(ctx context.Context, now newest, id, address string) error {
-	if done, err := mayAdd(now.Configuration, id, address); done || err != nil {
+func (ms *Members) add(ctx context.Context, now indexedConfiguration, id, address string) error {
+	if done, err := checkAdd(now.Configuration, id, address); done || err != nil {
 		return err
 	}
-	if err := ms.mayTakeIn(ctx, id, address); err != nil {
+	if err := ms.checkNewPeerData(ctx, id, address); err != nil {
 		return err
 	}
 	ms.cfg.Logger.Info("adding a learner", "id", id, "address", address)
-	return ms.log.Change(ctx, raft.AddNonvoter, server(id, address), now.index)
+	return ms.log.Change(ctx, raft.AddNonvoter, newVoter(id, address), now.index)
 }
 
-func (ms *Members) promote(ctx context.Context, now newest, member raft.Server) error {
+func (ms *Members) promote(ctx context.Context, now indexedConfiguration, member raft.Server) error {
 	if member.Suffrage == raft.Voter {
 		return nil
 	}
-	if err := ms.log.CaughtUp(ctx, string(member.ID)); err != nil {
+	if err := ms.log.CheckCaughtUp(ctx, string(member.ID)); err != nil {
 		return err
 	}
 	ms.cfg.Logger.Info("promoting a learner", "id", string(member.ID))
 	return ms.log.Change(ctx, raft.AddVoter, member, now.index)
 }
 
-// relocate records the new address of a member. The leader can do so only for itself, so it lets
-// another voter lead first: see places.go.
-func (ms *Members) relocate(ctx context.Context, now newest, member raft.Server, address string) error {
+// updateMemberAddress records the new address of a member. The leader can do so only for itself, so it lets
+// another voter lead first: see addresses.go.
+func (ms *Members) updateMemberAddress(ctx context.Context, now indexedConfiguration, member raft.Server, address string) error {
 	id := string(member.ID)
-	done, err := mayMove(now.Configuration, member, address)
+	done, err := checkAddressChange(now.Configuration, member, address)
 	if err == nil && !done {
-		err = ms.findAt(ctx, id, address)
+		err = ms.probeAddress(ctx, id, address)
 	}
 	if done || err != nil {
 		return err
@@ -101,9 +101,9 @@ func (ms *Members) relocate(ctx context.Context, now newest, member raft.Server,
 	switch {
 	case id == ms.cfg.ID:
 		ms.cfg.Logger.Info("this peer has moved", "from", member.Address, "to", address)
-		return ms.log.Change(ctx, raft.AddVoter, server(id, address), now.index)
+		return ms.log.Change(ctx, raft.AddVoter, newVoter(id, address), now.index)
 	case member.Suffrage == raft.Voter:
-		if self, ok := find(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" && string(self.Address) != ms.cfg.Advertise {
+		if self, ok := findServer(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" && string(self.Address) != ms.cfg.Advertise {
 			// Otherwise the moved peers could take leadership from each other before they use it.
 			return fmt.Errorf("%w: the leader has moved, too, and says so first", mux.ErrNotReady)
 		}
@@ -115,14 +115,14 @@ func (ms *Members) relocate(ctx context.Context, now newest, member raft.Server,
 	return nil
 }
 
-// dismiss removes a member from the configuration, or takes only its vote.
-func (ms *Members) dismiss(ctx context.Context, now newest, member raft.Server, how raft.ConfigurationChangeCommand) error {
+// removeOrDemote removes a member from the configuration, or takes only its vote.
+func (ms *Members) removeOrDemote(ctx context.Context, now indexedConfiguration, member raft.Server, how raft.ConfigurationChangeCommand) error {
 	id, voter := string(member.ID), member.Suffrage == raft.Voter
 	if !voter && how == raft.DemoteVoter {
 		return nil
 	}
 	if voter {
-		if err := ms.safeWithout(ctx, now.Configuration, id); err != nil {
+		if err := ms.checkQuorumWithout(ctx, now.Configuration, id); err != nil {
 			return err
 		}
 	}
@@ -139,12 +139,12 @@ func (ms *Members) dismiss(ctx context.Context, now newest, member raft.Server, 
 // MaxMembers is the largest number of members of a cluster.
 const MaxMembers = 100
 
-// mayAdd checks an addition. done reports that the cluster has this learner already.
-func mayAdd(c raft.Configuration, id, address string) (done bool, err error) {
-	if err := ValidID(id); err != nil {
+// checkAdd checks an addition. done reports that the cluster has this learner already.
+func checkAdd(c raft.Configuration, id, address string) (done bool, err error) {
+	if err := ValidateID(id); err != nil {
 		return false, fmt.Errorf("%w: %w", ErrInvalidChange, err)
 	}
-	if err := validAddress(address); err != nil {
+	if err := validateAddress(address); err != nil {
 		return false, err
 	}
 	if len(c.Servers) >= MaxMembers {
@@ -155,21 +155,21 @@ func mayAdd(c raft.Configuration, id, address string) (done bool, err error) {
 		case string(s.ID) == id && same && s.Suffrage != raft.Voter:
 			return true, nil
 		case string(s.ID) == id:
-			return false, fmt.Errorf("%w: %s at %s; if it lost its data or moved, remove it first", ErrMember, id, s.Address)
+			return false, fmt.Errorf("%w: %s at %s; if it lost its data or moved, remove it first", ErrMemberExists, id, s.Address)
 		case same:
-			return false, fmt.Errorf("%w: the member %s has the address %s", ErrMember, s.ID, address)
+			return false, fmt.Errorf("%w: the member %s has the address %s", ErrMemberExists, s.ID, address)
 		}
 	}
 	return false, nil
 }
 
-// mayTakeIn asks the peer that is to be added which data it has. It refuses a peer with the data of
+// checkNewPeerData asks the peer that is to be added which data it has. It refuses a peer with the data of
 // another cluster, or of another recovery of this cluster. That data would be useless here, and the
 // operator may need it. A peer that does not answer may start later.
-func (ms *Members) mayTakeIn(ctx context.Context, id, address string) error {
-	ctx, cancel := context.WithTimeout(ctx, ms.port.DialTimeout)
+func (ms *Members) checkNewPeerData(ctx context.Context, id, address string) error {
+	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout)
 	defer cancel()
-	conn, err := ms.port.AskAt(id, address)
+	conn, err := ms.mux.ControlConnAt(id, address)
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrInvalidChange, err)
 	}
@@ -185,10 +185,10 @@ func (ms *Members) mayTakeIn(ctx context.Context, id, address string) error {
 		mux.ErrForeignData, id, held.GetClusterId(), held.GetIncarnation(), own.GetClusterId(), own.GetIncarnation(), id)
 }
 
-// safeWithout returns nil when a majority of the voters other than id is alive.
-func (ms *Members) safeWithout(ctx context.Context, conf raft.Configuration, id string) error {
+// checkQuorumWithout returns nil when a majority of the voters other than id is alive.
+func (ms *Members) checkQuorumWithout(ctx context.Context, conf raft.Configuration, id string) error {
 	left := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool { return s.Suffrage != raft.Voter || string(s.ID) == id })
-	answering := ms.log.Answering(ctx, left)
+	answering := ms.log.ReachableMembers(ctx, left)
 	risk := &QuorumError{ID: id, Voters: len(left), Need: len(left)/2 + 1}
 	for _, s := range left {
 		if !answering[string(s.ID)] {

@@ -19,7 +19,7 @@ func configuration(voters, learners []string) (c raft.Configuration) {
 
 // A leader counts only what it saw in its current term. A new term, or a new member, starts the
 // count again.
-func TestSightings(t *testing.T) {
+func TestLastContactFindsDeadMember(t *testing.T) {
 	t.Parallel()
 	conf := configuration([]string{"n1", "n2", "n3"}, []string{"n4"})
 	begin := time.Now()
@@ -31,7 +31,7 @@ func TestSightings(t *testing.T) {
 		}
 		return m
 	}
-	s := sightings{gap: time.Hour}
+	s := lastContact{maxGap: time.Hour}
 	for i, step := range []struct {
 		term   uint64
 		alive  map[string]bool
@@ -50,16 +50,16 @@ func TestSightings(t *testing.T) {
 		{2, alive("n3", "n4"), 1000, "", 0}, // this process was frozen, and heard no member
 		{3, alive("n3", "n4"), 2000, "", 0},
 	} {
-		id, silent := s.look(conf, "n1", step.term, step.alive, at(step.minute))
+		id, silent := s.update(conf, "n1", step.term, step.alive, at(step.minute))
 		if id != step.id || silent != time.Duration(step.silent)*time.Minute {
 			t.Errorf("step %d: %q silent for %s, want %q for %d min", i, id, silent, step.id, step.silent)
 		}
 	}
 	// With least 3, n3 must stay. The leader may remove n4, although it was heard later.
-	s = sightings{gap: time.Hour, least: 3}
-	s.look(conf, "n1", 1, alive("n2", "n4"), at(0))
-	s.look(conf, "n1", 1, alive("n2", "n4"), at(10))
-	if id, silent := s.look(conf, "n1", 1, alive("n2"), at(20)); id != "n4" || silent != 10*time.Minute {
+	s = lastContact{maxGap: time.Hour, minVoters: 3}
+	s.update(conf, "n1", 1, alive("n2", "n4"), at(0))
+	s.update(conf, "n1", 1, alive("n2", "n4"), at(10))
+	if id, silent := s.update(conf, "n1", 1, alive("n2"), at(20)); id != "n4" || silent != 10*time.Minute {
 		t.Errorf("%q silent for %s", id, silent)
 	}
 	for _, x := range []struct {
@@ -71,7 +71,7 @@ func TestSightings(t *testing.T) {
 		{configuration([]string{"n1", "n2", "n3"}, nil), "n3", false},
 		{configuration([]string{"n1", "n2", "n3"}, []string{"n4"}), "n4", true},
 	} {
-		if mayClean(x.conf, x.id, 3) != x.want {
+		if canRemove(x.conf, x.id, 3) != x.want {
 			t.Errorf("%s of %v", x.id, x.conf.Servers)
 		}
 	}

@@ -21,14 +21,14 @@ import (
 //
 //  1. It asks all other peers. Each must answer, be empty, have the same list of peers, and be
 //     configured for a cold start too.
-//  2. It has Origin read and check the state.
+//  2. It has RestoreSource read and check the state.
 //  3. It writes a random nonce into its marker, with the phase "prepared". From here on, it can
 //     only continue this attempt.
 //  4. It claims the next incarnation with this nonce. A coordinator that loses the claim never
 //     tries a later incarnation.
 //  5. It writes the state into its own data, as a cluster with one voter. The marker with the phase
 //     "started" is the last part of this step.
-//  6. It adds the other peers as learners, and promotes them: see takein.go.
+//  6. It adds the other peers as learners, and promotes them: see autoadd.go.
 //
 // The other peers need no record of this. An empty peer that finds a formed cluster joins it as a
 // learner.
@@ -37,11 +37,11 @@ import (
 // are configured for it. The text has the reason.
 var ErrColdStart = errors.New("the cluster is not restored")
 
-// ErrNotRestoring: some peers are configured to restore the cluster, and others to form a new one.
-var ErrNotRestoring = fmt.Errorf("%w: configure all peers with --restore-latest, or none", ErrColdStart)
+// ErrRestoreFlagMismatch: some peers are configured to restore the cluster, and others to form a new one.
+var ErrRestoreFlagMismatch = fmt.Errorf("%w: configure all peers with --restore-latest, or none", ErrColdStart)
 
-// Attempt is one attempt of a set of peers to begin an incarnation.
-type Attempt struct {
+// ColdStartAttempt is one attempt of a set of peers to begin an incarnation.
+type ColdStartAttempt struct {
 	ClusterID   [16]byte
 	Incarnation uint64
 	// Nonce is a random value of this attempt. It is durable at this peer before Claim is called.
@@ -49,20 +49,20 @@ type Attempt struct {
 	Peers []Peer
 }
 
-// Origin is a place outside the cluster that has a state for a new cluster. One goroutine calls its
+// RestoreSource is a place outside the cluster that has a state for a new cluster. One goroutine calls its
 // methods. After an error, it calls them again a little later.
-type Origin interface {
-	// Read finds and checks the state to begin with. It sets all fields of Seeding except Dir, ID
+type RestoreSource interface {
+	// Read finds and checks the state to begin with. It sets all fields of SeedOptions except Dir, ID
 	// and Address. When begun is not nil, the state must belong to the cluster of that attempt, and
 	// the incarnation stays the same.
-	Read(ctx context.Context, begun *Attempt) (Seeding, error)
+	Read(ctx context.Context, begun *ColdStartAttempt) (SeedOptions, error)
 	// Claim returns nil when the incarnation belongs to this attempt and to no other. A repeated
 	// claim of the same attempt also succeeds.
-	Claim(context.Context, Attempt) error
+	Claim(context.Context, ColdStartAttempt) error
 }
 
-// attempting reports whether m belongs to a cold start that has not finished.
-func attempting(m *peerpb.Marker) bool {
+// isColdStartPending reports whether m belongs to a cold start that has not finished.
+func isColdStartPending(m *peerpb.Marker) bool {
 	return m.GetPhase() == peerpb.Phase_PHASE_PREPARED && len(m.GetAttempt()) > 0
 }
 
@@ -72,50 +72,50 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	case !ms.cfg.ColdStart:
 		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; start all with --restore-latest to go on, or give that up: start it with another, empty --data-dir",
 			ErrColdStart, m.GetIncarnation(), m.GetClusterId())
-	case m != nil && !samePeers(m.GetPeers(), ms.formPeers()):
-		return fmt.Errorf("%w: restoring began with the peers %s, and these are %s", ErrPeersDiffer, listPeers(m.GetPeers()), listPeers(ms.formPeers()))
+	case m != nil && !isSamePeerList(m.GetPeers(), ms.initialPeers()):
+		return fmt.Errorf("%w: restoring began with the peers %s, and these are %s", ErrPeerListMismatch, formatPeers(m.GetPeers()), formatPeers(ms.initialPeers()))
 	}
-	if err := ms.allEmpty(ctx); err != nil {
+	if err := ms.checkAllPeersEmpty(ctx); err != nil {
 		return err
 	}
-	var attempt Attempt
-	var begun *Attempt
+	var attempt ColdStartAttempt
+	var begun *ColdStartAttempt
 	if m != nil {
-		attempt, begun = attemptOf(m), &attempt
+		attempt, begun = attemptFromMarker(m), &attempt
 	}
-	state, err := ms.cfg.Origin.Read(ctx, begun)
+	state, err := ms.cfg.RestoreSource.Read(ctx, begun)
 	if err != nil {
 		return err
 	}
 	if m == nil {
-		m = &peerpb.Marker{ClusterId: state.ClusterID[:], Incarnation: state.Incarnation, Self: ms.cfg.ID, Peers: ms.formPeers(), Attempt: make([]byte, 32)}
+		m = &peerpb.Marker{ClusterId: state.ClusterID[:], Incarnation: state.Incarnation, Self: ms.cfg.ID, Peers: ms.initialPeers(), Attempt: make([]byte, 32)}
 		if _, err := rand.Read(m.Attempt); err != nil {
 			return err
 		}
-		ms.step.Lock()
+		ms.stepMu.Lock()
 		err := ms.setMarker(m, peerpb.Phase_PHASE_PREPARED)
-		ms.step.Unlock()
+		ms.stepMu.Unlock()
 		if err != nil {
 			return err
 		}
 	}
-	if err := ms.allEmpty(ctx); err != nil { // checked again, because reading takes long
+	if err := ms.checkAllPeersEmpty(ctx); err != nil { // checked again, because reading takes long
 		return err
 	}
-	attempt = attemptOf(m)
-	if err := ms.cfg.Origin.Claim(ctx, attempt); err != nil {
+	attempt = attemptFromMarker(m)
+	if err := ms.cfg.RestoreSource.Claim(ctx, attempt); err != nil {
 		return err
 	}
 	failpoint.Hit(failpoint.ClusterColdClaimed)
-	ms.step.Lock()
-	defer ms.step.Unlock()
+	ms.stepMu.Lock()
+	defer ms.stepMu.Unlock()
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
-	if err := ms.seed(state); err != nil {
+	if err := ms.writeSeed(state); err != nil {
 		return fmt.Errorf("keep the state to begin with: %w", err)
 	}
-	others := slices.DeleteFunc(ms.formPeers(), func(p *peerpb.Member) bool { return p.GetId() == ms.cfg.ID })
+	others := slices.DeleteFunc(ms.initialPeers(), func(p *peerpb.Member) bool { return p.GetId() == ms.cfg.ID })
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Attempt, m.Awaited, m.Superseded = nil, others, others
 	if err := ms.setMarker(m, peerpb.Phase_PHASE_STARTED); err != nil {
@@ -123,11 +123,11 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	}
 	failpoint.Hit(failpoint.ClusterColdSeeded)
 	ms.cfg.Logger.Warn("the cluster begins with the state in the archive", "cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
-	return ms.start()
+	return ms.startRaft()
 }
 
-func attemptOf(m *peerpb.Marker) Attempt {
-	a := Attempt{Incarnation: m.GetIncarnation()}
+func attemptFromMarker(m *peerpb.Marker) ColdStartAttempt {
+	a := ColdStartAttempt{Incarnation: m.GetIncarnation()}
 	copy(a.ClusterID[:], m.GetClusterId())
 	copy(a.Nonce[:], m.GetAttempt())
 	for _, p := range m.GetPeers() {
@@ -136,22 +136,22 @@ func attemptOf(m *peerpb.Marker) Attempt {
 	return a
 }
 
-// allEmpty returns nil when each other peer answers that it is empty and has the same
+// checkAllPeersEmpty returns nil when each other peer answers that it is empty and has the same
 // configuration.
-func (ms *Members) allEmpty(ctx context.Context) error {
+func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 	var data, other error
-	err := ms.each(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true}, func(id string, r *peerpb.FormResponse) error {
+	err := ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true}, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY && data == nil:
-			data = &told{ErrWiped, fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data nothing is restored from the archive. With a majority of such peers, take those that lost theirs in again: "+
+			data = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data nothing is restored from the archive. With a majority of such peers, take those that lost theirs in again: "+
 				"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the newest data. That data may be newer than the archive: keep it",
 				ErrColdStart, id, r.GetClusterId(), r.GetIncarnation())}
 		case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
 			other = fmt.Errorf("%w: peer %s has begun to form cluster %x, and has no data yet; if that is not wanted, start it with another, empty --data-dir", mux.ErrForeignData, id, r.GetClusterId())
-		case !samePeers(r.GetPeers(), ms.formPeers()) && other == nil:
-			other = ms.differ(id, r)
+		case !isSamePeerList(r.GetPeers(), ms.initialPeers()) && other == nil:
+			other = ms.peerListMismatchError(id, r)
 		case !r.GetColdStart() && other == nil:
-			other = fmt.Errorf("%w; peer %s was started without it", ErrNotRestoring, id)
+			other = fmt.Errorf("%w; peer %s was started without it", ErrRestoreFlagMismatch, id)
 		}
 		return nil
 	})
@@ -166,17 +166,17 @@ func (ms *Members) allEmpty(ctx context.Context) error {
 	return nil
 }
 
-// seed writes the state into the empty stores of this peer. The state is complete once the marker
+// writeSeed writes the state into the empty stores of this peer. The state is complete once the marker
 // says so. The caller holds step.
-func (ms *Members) seed(s Seeding) error {
-	if err := dropSeed(ms.cfg.Dir); err != nil {
+func (ms *Members) writeSeed(s SeedOptions) error {
+	if err := removePartialSeed(ms.cfg.Dir); err != nil {
 		return err
 	}
-	return s.fill(ms.data, ms.cfg.ID, ms.cfg.Advertise)
+	return s.writeState(ms.data, ms.cfg.ID, ms.cfg.Advertise)
 }
 
-// dropSeed removes snapshots of an interrupted attempt. No marker refers to them.
-func dropSeed(dir string) error {
+// removePartialSeed removes snapshots of an interrupted attempt. No marker refers to them.
+func removePartialSeed(dir string) error {
 	snapshots := filepath.Join(dir, "snapshots")
 	list, err := os.ReadDir(snapshots)
 	if errors.Is(err, os.ErrNotExist) {

@@ -15,15 +15,15 @@ var (
 	ErrNotCaughtUp = errors.New("the learner has not caught up")
 	// ErrQuorumAtRisk: too few voters would be alive after the change; see QuorumError.
 	ErrQuorumAtRisk = errors.New("too few voters would be left alive")
-	// ErrChangeUnderWay: another change of the members is in progress, or was made in between.
+	// ErrChangeInProgress: another change of the members is in progress, or was made in between.
 	// Nothing was changed.
-	ErrChangeUnderWay = errors.New("another change of the members is under way; look at them, then try again")
-	// ErrMember: a member already has this id or this address.
-	ErrMember = errors.New("there is such a member already")
+	ErrChangeInProgress = errors.New("another change of the members is under way; look at them, then try again")
+	// ErrMemberExists: a member already has this id or this address.
+	ErrMemberExists = errors.New("there is such a member already")
 	// ErrInvalidChange: the requested change is not possible.
 	ErrInvalidChange = errors.New("not a possible change of the members")
-	// ErrAddress: the peer was not found at the given address.
-	ErrAddress = errors.New("the peer does not answer at this address")
+	// ErrAddressUnreachable: the peer was not found at the given address.
+	ErrAddressUnreachable = errors.New("the peer does not answer at this address")
 
 	errNotLeader = fmt.Errorf("%w: this peer does not lead", mux.ErrNoLeader)
 )
@@ -32,18 +32,18 @@ var (
 var (
 	// ErrNotAdmitted: this peer waits until an operator adds it.
 	ErrNotAdmitted = errors.New("this peer is not a member yet")
-	// ErrLevel: the cluster uses a format that this version does not know.
-	ErrLevel = errors.New("the cluster uses a newer format level than this version knows; run a newer version")
-	// ErrWiped: this peer is empty, but was a voter when the others formed the cluster. So it lost
+	// ErrFormatLevelTooNew: the cluster uses a format that this version does not know.
+	ErrFormatLevelTooNew = errors.New("the cluster uses a newer format level than this version knows; run a newer version")
+	// ErrVoterWiped: this peer is empty, but was a voter when the others formed the cluster. So it lost
 	// its data. An operator has to remove it and add it again, as a learner.
-	ErrWiped = errors.New("this peer lost its data: the others have formed the cluster already, and it may have voted there. Take it in again, at a peer that serves: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'")
-	// ErrPeersDiffer: two peers were configured with different lists of peers.
-	ErrPeersDiffer = errors.New("the peers are configured with different lists of peers; make them identical")
+	ErrVoterWiped = errors.New("this peer lost its data: the others have formed the cluster already, and it may have voted there. Take it in again, at a peer that serves: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'")
+	// ErrPeerListMismatch: two peers were configured with different lists of peers.
+	ErrPeerListMismatch = errors.New("the peers are configured with different lists of peers; make them identical")
 	// ErrRemoved: this peer is no longer a member.
 	ErrRemoved = errors.New("this peer was removed from the cluster")
 
-	// errKeep is added to mux.ErrForeignData when that data could be the last copy.
-	errKeep = errors.New("delete no data, it may be the last copy. Check --data-dir of both peers. " +
+	// errKeepDataHint is added to mux.ErrForeignData when that data could be the last copy.
+	errKeepDataHint = errors.New("delete no data, it may be the last copy. Check --data-dir of both peers. " +
 		"Only if the cluster that you want has permanently lost its majority, stop its peer and go on from it with 'spikectl cluster recover'. " +
 		"For a new cluster, start the peer that has old data with another, empty --data-dir")
 )
@@ -51,31 +51,31 @@ var (
 // Errors of a data directory.
 var (
 	// ErrCorruptMarker: the marker file is damaged.
-	ErrCorruptMarker = errors.New("the cluster marker of this peer is damaged: " + storage.ComeBack)
-	// ErrLostData: the marker says that this peer has run Raft, but its Raft data is gone. Without
+	ErrCorruptMarker = errors.New("the cluster marker of this peer is damaged: " + storage.RejoinHint)
+	// ErrRaftDataLost: the marker says that this peer has run Raft, but its Raft data is gone. Without
 	// that data it could vote twice in a term, so it must not start.
-	ErrLostData = errors.New("the Raft data of this peer is gone: " + storage.ComeBack)
-	// ErrRecovering: a recovery of this data was interrupted.
-	ErrRecovering = errors.New("the recovery of this peer was interrupted; run the same 'spikectl cluster recover' again")
+	ErrRaftDataLost = errors.New("the Raft data of this peer is gone: " + storage.RejoinHint)
+	// ErrRecoveryInterrupted: a recovery of this data was interrupted.
+	ErrRecoveryInterrupted = errors.New("the recovery of this peer was interrupted; run the same 'spikectl cluster recover' again")
 	// ErrSuperseded: an operator recovered the cluster without this peer.
-	ErrSuperseded = errors.New("the cluster was recovered from another peer, and what this one holds is of the time before: " + storage.ComeBack +
+	ErrSuperseded = errors.New("the cluster was recovered from another peer, and what this one holds is of the time before: " + storage.RejoinHint +
 		". If that recovery was a mistake: docs/recovery.md, 'If the recovery was a mistake'")
-	// ErrNewerPeer: another survivor has entries that this peer lacks.
-	ErrNewerPeer = errors.New("another peer holds newer data: recover that one")
+	// ErrOtherPeerHasNewerData: another survivor has entries that this peer lacks.
+	ErrOtherPeerHasNewerData = errors.New("another peer holds newer data: recover that one")
 	// ErrNothingToRecover: the data belongs to a peer that never ran in a cluster.
 	ErrNothingToRecover = errors.New("this data directory holds no cluster's data")
-	// ErrDirExists: the new data directory exists already, and is not empty.
-	ErrDirExists = errors.New("there is something in this directory already")
+	// ErrDirNotEmpty: the new data directory exists already, and is not empty.
+	ErrDirNotEmpty = errors.New("there is something in this directory already")
 )
 
 // NotCaughtUpError is ErrNotCaughtUp with the learner's indexes, which are indexes of commands.
 type NotCaughtUpError struct {
-	ID                     string
-	Applied, Commit, Bound uint64
+	ID                      string
+	Applied, Commit, MaxLag uint64
 }
 
 func (e *NotCaughtUpError) Error() string {
-	return fmt.Sprintf("%v: %s has applied %d of %d, and may be %d behind; wait, then try again", ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.Bound)
+	return fmt.Sprintf("%v: %s has applied %d of %d, and may be %d behind; wait, then try again", ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.MaxLag)
 }
 
 func (e *NotCaughtUpError) Unwrap() error { return ErrNotCaughtUp }
@@ -97,11 +97,11 @@ func (e *QuorumError) Error() string {
 
 func (e *QuorumError) Unwrap() error { return ErrQuorumAtRisk }
 
-// told is one of this package's errors, with the text that another peer sent.
-type told struct {
-	kind  error
-	words string
+// remoteError is one of this package's errors, with the text that another peer sent.
+type remoteError struct {
+	kind    error
+	message string
 }
 
-func (t *told) Error() string { return t.words }
-func (t *told) Unwrap() error { return t.kind }
+func (t *remoteError) Error() string { return t.message }
+func (t *remoteError) Unwrap() error { return t.kind }

@@ -13,10 +13,10 @@ import (
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
-// fence tells the members from before a recovery, when they come back, that the cluster continues
+// runFencing tells the members from before a recovery, when they come back, that the cluster continues
 // without them.
-func (ms *Members) fence() {
-	t := time.NewTicker(max(2*ms.cfg.Election, 100*time.Millisecond))
+func (ms *Members) runFencing() {
+	t := time.NewTicker(max(2*ms.cfg.ElectionTimeout, 100*time.Millisecond))
 	defer t.Stop()
 	for {
 		select {
@@ -30,10 +30,10 @@ func (ms *Members) fence() {
 		conf := ms.log.Configuration()
 		for _, p := range ms.marker.Load().GetSuperseded() {
 			// The peer may have been added as a learner before its old data came back.
-			if s, back := find(conf, p.GetId()); back && s.Suffrage == raft.Voter {
+			if s, back := findServer(conf, p.GetId()); back && s.Suffrage == raft.Voter {
 				continue
 			}
-			_, _ = ms.askAdmit(ms.ctx, p.GetId(), &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope()})
+			_, _ = ms.sendAdmit(ms.ctx, p.GetId(), &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope()})
 		}
 	}
 }
@@ -45,26 +45,26 @@ func (ms *Members) fence() {
 //   - Two incarnations that were recovered independently did not replace each other.
 //   - A rehearsal replaces no real cluster.
 //   - Learners, and peers that are not members here, are ignored.
-//   - A peer that has had a leader for Timing.Settled continues. It remembers the other incarnation
+//   - A peer that has had a leader for Timing.StableAfter continues. It remembers the other incarnation
 //     durably, and raises an alarm.
 //   - A peer that has just started cannot know which of the two clusters is the good one. It stops
-//     before it could give old answers, but keeps its data. An operator decides: see Recovery.Mistaken.
+//     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.Mistaken.
 func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	m := ms.marker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_STARTED || string(s.GetClusterId()) != string(m.GetClusterId()) ||
-		s.GetIncarnation() <= m.GetIncarnation() || s.GetSucceeds() < m.GetIncarnation() || !ms.hasSay(from) {
+		s.GetIncarnation() <= m.GetIncarnation() || s.GetSucceeds() < m.GetIncarnation() || !ms.isKnownVoter(from) {
 		return
 	}
-	if rehearsal.Is(s.GetIncarnation()) && !rehearsal.Is(m.GetIncarnation()) {
+	if rehearsal.IsIncarnation(s.GetIncarnation()) && !rehearsal.IsIncarnation(m.GetIncarnation()) {
 		return
 	}
-	ms.step.Lock()
-	defer ms.step.Unlock()
+	ms.stepMu.Lock()
+	defer ms.stepMu.Unlock()
 	m = proto.Clone(ms.marker.Load()).(*peerpb.Marker)
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
-	if known || ms.Settled() {
-		ms.apart.Store(apartTicks)
-		ms.alarms.Raise(alarm.PeerApart, fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) went on, and both serve. "+
+	if known || ms.IsStable() {
+		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
+		ms.alarms.Raise(alarm.PeerSplitBrain, fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) went on, and both serve. "+
 			"Keep applications away from %s, compare the secrets of both, then stop it. If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, start it, and take it in again: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
 			from, s.GetIncarnation(), m.GetIncarnation(), from, from))
 		if !known {
@@ -84,31 +84,31 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	ms.log.Fail(fmt.Errorf("%w (this peer is of incarnation %d, the cluster of %d)", ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }
 
-// Settled reports whether this peer has had a leader for at least Timing.Settled. From then on it
+// IsStable reports whether this peer has had a leader for at least Timing.StableAfter. From then on it
 // continues even if another peer is recovered into a cluster of its own.
-func (ms *Members) Settled() bool {
-	return time.Duration(ms.settled.Load())*ms.belongEvery() >= ms.cfg.Settled
+func (ms *Members) IsStable() bool {
+	return time.Duration(ms.stableTicks.Load())*ms.membershipCheckInterval() >= ms.cfg.StableAfter
 }
 
-// hasSay reports whether the peer id is a voter, as far as this peer knows.
-func (ms *Members) hasSay(id string) bool {
-	s, ok := find(ms.view(), id)
+// isKnownVoter reports whether the peer id is a voter, as far as this peer knows.
+func (ms *Members) isKnownVoter(id string) bool {
+	s, ok := findServer(ms.currentView(), id)
 	return ok && s.Suffrage == raft.Voter
 }
 
-// apartTicks is how many ticks of belong the alarm stays on after the last message from a peer that
+// splitBrainAlarmTicks is how many ticks of belong the alarm stays on after the last message from a peer that
 // was recovered into another cluster. That peer repeats its message at each of its own ticks.
-const apartTicks = 10
+const splitBrainAlarmTicks = 10
 
-// overlook counts one tick, and clears the alarm when that peer has been silent for apartTicks.
-func (ms *Members) overlook() {
-	if left := ms.apart.Load(); left > 0 && ms.apart.CompareAndSwap(left, left-1) && left == 1 {
-		ms.alarms.Clear(alarm.PeerApart)
+// tickSplitBrainAlarm counts one tick, and clears the alarm when that peer has been silent for splitBrainAlarmTicks.
+func (ms *Members) tickSplitBrainAlarm() {
+	if left := ms.splitBrainTicks.Load(); left > 0 && ms.splitBrainTicks.CompareAndSwap(left, left-1) && left == 1 {
+		ms.alarms.Clear(alarm.PeerSplitBrain)
 	}
 }
 
-// succeeds returns the highest incarnation that the marker's incarnation replaced.
-func succeeds(m *peerpb.Marker) uint64 {
+// replacedIncarnation returns the highest incarnation that the marker's incarnation replaced.
+func replacedIncarnation(m *peerpb.Marker) uint64 {
 	if m.GetSucceeds() == 0 && m.GetIncarnation() > 0 {
 		return m.GetIncarnation() - 1
 	}

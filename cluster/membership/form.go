@@ -27,13 +27,13 @@ import (
 // So when the first peer is ready, all peers have been prepared. A peer without a marker that meets
 // a ready peer has lost its data, and perhaps a vote. It never starts Raft.
 
-const formRetry = 250 * time.Millisecond
+const formRetryInterval = 250 * time.Millisecond
 
-// form repeats formStep until the cluster has formed on all peers.
-func (ms *Members) form() {
+// runFormation repeats formStep until the cluster has formed on all peers.
+func (ms *Members) runFormation() {
 	t := time.NewTimer(0)
 	defer t.Stop()
-	slow := formRetry
+	slow := formRetryInterval
 	for {
 		select {
 		case <-ms.ctx.Done():
@@ -41,20 +41,20 @@ func (ms *Members) form() {
 		case <-t.C:
 		}
 		if ms.removed.Load() { // until this peer is a member again
-			t.Reset(8 * formRetry)
+			t.Reset(8 * formRetryInterval)
 			continue
 		}
 		done, err := ms.formStep(ms.ctx)
-		retry := formRetry
+		retry := formRetryInterval
 		if ms.running.Load() {
 			// The cluster has formed here. Another peer is down, or does not know it yet.
-			retry = 8 * formRetry
+			retry = 8 * formRetryInterval
 			if errors.Is(err, mux.ErrNotReady) {
 				err = nil
 			}
 		} else if ms.cfg.ColdStart && errors.Is(err, ErrColdStart) {
 			retry = slow // each attempt of a cold start costs more
-			slow = min(2*slow, 16*formRetry)
+			slow = min(2*slow, 16*formRetryInterval)
 		}
 		ms.setProblem(err)
 		if done {
@@ -68,8 +68,8 @@ func (ms *Members) form() {
 func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 	m := ms.marker.Load()
 	switch {
-	case takesIn(m) && ms.running.Load():
-		return ms.takeIn(ctx)
+	case hasPendingAutoAdds(m) && ms.running.Load():
+		return ms.autoAddPeers(ctx)
 	case m.GetJoined():
 		// An error came after the marker was written, and before Raft started.
 		if !ms.running.Load() {
@@ -78,12 +78,12 @@ func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 		return true, nil
 	case m == nil && len(ms.cfg.Join) > 0:
 		err := ms.joinStep(ctx)
-		return err == nil && ms.running.Load() && !takesIn(ms.marker.Load()), err
+		return err == nil && ms.running.Load() && !hasPendingAutoAdds(ms.marker.Load()), err
 	case len(ms.cfg.Peers) == 0: // formed or prepared under another configuration
 		return ms.running.Load(), nil
 	}
-	done, err = ms.formTogether(ctx, m)
-	if m == nil && errors.Is(err, ErrWiped) {
+	done, err = ms.formWithPeers(ctx, m)
+	if m == nil && errors.Is(err, ErrVoterWiped) {
 		// The cluster has formed already, so this peer can only join.
 		switch joinErr := ms.joinStep(ctx); {
 		case joinErr == nil:
@@ -95,40 +95,40 @@ func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 	return done, err
 }
 
-func (ms *Members) formTogether(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
+func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bool, err error) {
 	if ms.cfg.Peers[0].ID != ms.cfg.ID {
 		if ms.running.Load() {
 			return true, nil
 		}
-		return false, ms.lookAround(ctx)
+		return false, ms.diagnoseFormationWait(ctx)
 	}
-	if m == nil && ms.cfg.ColdStart || attempting(m) {
+	if m == nil && ms.cfg.ColdStart || isColdStartPending(m) {
 		return false, ms.coldStart(ctx, m)
 	}
 	if m == nil {
-		if err := ms.each(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
-			return ms.mayPrepare(id, r, nil)
+		if err := ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
+			return ms.checkCanPrepare(id, r, nil)
 		}); err != nil {
 			return false, err
 		}
-		m = &peerpb.Marker{Phase: peerpb.Phase_PHASE_PREPARED, ClusterId: make([]byte, 16), Incarnation: 1, Self: ms.cfg.ID, Peers: ms.formPeers()}
+		m = &peerpb.Marker{Phase: peerpb.Phase_PHASE_PREPARED, ClusterId: make([]byte, 16), Incarnation: 1, Self: ms.cfg.ID, Peers: ms.initialPeers()}
 		if _, err := rand.Read(m.ClusterId); err != nil {
 			return false, err
 		}
-		ms.step.Lock()
+		ms.stepMu.Lock()
 		err := ms.setMarker(m, peerpb.Phase_PHASE_PREPARED)
-		ms.step.Unlock()
+		ms.stepMu.Unlock()
 		if err != nil {
 			return false, err
 		}
 	}
 	if m.GetPhase() == peerpb.Phase_PHASE_PREPARED {
-		if !samePeers(m.GetPeers(), ms.formPeers()) {
-			return false, fmt.Errorf("%w: forming began with other peers than are configured now", ErrPeersDiffer)
+		if !isSamePeerList(m.GetPeers(), ms.initialPeers()) {
+			return false, fmt.Errorf("%w: forming began with other peers than are configured now", ErrPeerListMismatch)
 		}
 		req := &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_PREPARE, ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation()}
-		if err := ms.each(ctx, req, func(id string, r *peerpb.FormResponse) error {
-			if err := ms.mayPrepare(id, r, m); err != nil {
+		if err := ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
+			if err := ms.checkCanPrepare(id, r, m); err != nil {
 				return err
 			}
 			if r.GetPhase() < peerpb.Phase_PHASE_PREPARED {
@@ -145,35 +145,35 @@ func (ms *Members) formTogether(ctx context.Context, m *peerpb.Marker) (done boo
 	// This is needed after a restart too, because a ready coordinator may not have told all peers.
 	m = ms.marker.Load()
 	req := &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_READY, ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation()}
-	err = ms.each(ctx, req, func(id string, r *peerpb.FormResponse) error {
+	err = ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetVerdict() == peerpb.FormResponse_VERDICT_NOT_PREPARED:
-			return fmt.Errorf("peer %s: %w", id, ErrWiped)
+			return fmt.Errorf("peer %s: %w", id, ErrVoterWiped)
 		case r.GetVerdict() != peerpb.FormResponse_VERDICT_OK:
-			return ms.mayPrepare(id, r, m)
+			return ms.checkCanPrepare(id, r, m)
 		}
 		return nil
 	})
 	return err == nil, err
 }
 
-// lookAround tells a peer that waits to be prepared why it waits. The peer cannot know by itself
+// diagnoseFormationWait tells a peer that waits to be prepared why it waits. The peer cannot know by itself
 // whether the others wait too, or formed the cluster long ago.
-func (ms *Members) lookAround(ctx context.Context) error {
+func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 	if ms.marker.Load() != nil {
 		return nil // prepared already; the coordinator continues
 	}
 	var found error
-	_ = ms.each(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
+	_ = ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY && ms.cfg.ColdStart:
-			found = &told{ErrWiped, fmt.Sprintf("%v: peer %s is of cluster %x, incarnation %d, and this one waits to be taken in", ErrNotAdmitted, id, r.GetClusterId(), r.GetIncarnation())}
+			found = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s is of cluster %x, incarnation %d, and this one waits to be taken in", ErrNotAdmitted, id, r.GetClusterId(), r.GetIncarnation())}
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY:
-			found = formedAlready(id, r)
-		case found == nil && !samePeers(r.GetPeers(), ms.formPeers()):
-			found = ms.differ(id, r)
+			found = alreadyFormedError(id, r)
+		case found == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
+			found = ms.peerListMismatchError(id, r)
 		case found == nil && r.GetColdStart() != ms.cfg.ColdStart:
-			found = fmt.Errorf("%w; peer %s has it: %t", ErrNotRestoring, id, r.GetColdStart())
+			found = fmt.Errorf("%w; peer %s has it: %t", ErrRestoreFlagMismatch, id, r.GetColdStart())
 		}
 		return nil
 	})
@@ -188,46 +188,46 @@ func (ms *Members) lookAround(ctx context.Context) error {
 	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 }
 
-// mayPrepare returns nil when the peer that answered r may be prepared for m. m is nil while no
+// checkCanPrepare returns nil when the peer that answered r may be prepared for m. m is nil while no
 // identity has been drawn.
-func (ms *Members) mayPrepare(id string, r *peerpb.FormResponse, m *peerpb.Marker) error {
+func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.Marker) error {
 	same := m != nil && string(r.GetClusterId()) == string(m.GetClusterId()) && r.GetIncarnation() == m.GetIncarnation()
 	switch {
 	case r.GetPhase() >= peerpb.Phase_PHASE_READY && !same && m == nil:
-		return formedAlready(id, r)
+		return alreadyFormedError(id, r)
 	case r.GetPhase() != peerpb.Phase_PHASE_EMPTY && !same:
-		return fmt.Errorf("%w: peer %s holds data of cluster %x; %w", mux.ErrForeignData, id, r.GetClusterId(), errKeep)
-	case r.GetVerdict() == peerpb.FormResponse_VERDICT_PEERS_DIFFER || m == nil && !samePeers(r.GetPeers(), ms.formPeers()):
-		return ms.differ(id, r)
+		return fmt.Errorf("%w: peer %s holds data of cluster %x; %w", mux.ErrForeignData, id, r.GetClusterId(), errKeepDataHint)
+	case r.GetVerdict() == peerpb.FormResponse_VERDICT_PEERS_DIFFER || m == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
+		return ms.peerListMismatchError(id, r)
 	case m == nil && r.GetColdStart():
-		return fmt.Errorf("%w; peer %s has it", ErrNotRestoring, id)
+		return fmt.Errorf("%w; peer %s has it", ErrRestoreFlagMismatch, id)
 	case r.GetVerdict() != peerpb.FormResponse_VERDICT_OK:
 		return fmt.Errorf("peer %s: %v", id, r.GetVerdict())
 	}
 	return nil
 }
 
-// formedAlready returns the error of an empty peer that meets a formed one. The empty peer cannot
+// alreadyFormedError returns the error of an empty peer that meets a formed one. The empty peer cannot
 // tell which of the two has the wrong data directory.
-func formedAlready(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("peer %s has formed cluster %x; either %w, or there %w", id, r.GetClusterId(), ErrWiped, mux.ErrForeignData)
+func alreadyFormedError(id string, r *peerpb.FormResponse) error {
+	return fmt.Errorf("peer %s has formed cluster %x; either %w, or there %w", id, r.GetClusterId(), ErrVoterWiped, mux.ErrForeignData)
 }
 
-func (ms *Members) differ(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("%w: peer %s expects %s, this peer %s", ErrPeersDiffer, id, listPeers(r.GetPeers()), listPeers(ms.formPeers()))
+func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) error {
+	return fmt.Errorf("%w: peer %s expects %s, this peer %s", ErrPeerListMismatch, id, formatPeers(r.GetPeers()), formatPeers(ms.initialPeers()))
 }
 
-// each asks all other peers, and calls see for each answer. It returns the first error that
+// sendFormToAll asks all other peers, and calls see for each answer. It returns the first error that
 // says more than ErrNotReady, such as "the cluster has formed already". If there is none, it returns
 // the first error.
-func (ms *Members) each(ctx context.Context, req *peerpb.FormRequest, see func(id string, r *peerpb.FormResponse) error) error {
-	req.Peers = ms.formPeers()
+func (ms *Members) sendFormToAll(ctx context.Context, req *peerpb.FormRequest, see func(id string, r *peerpb.FormResponse) error) error {
+	req.Peers = ms.initialPeers()
 	var first error
 	for _, p := range ms.cfg.Peers {
-		if p.ID == ms.cfg.ID || req.GetStep() == peerpb.FormRequest_STEP_READY && !ms.votes(p.ID) {
+		if p.ID == ms.cfg.ID || req.GetStep() == peerpb.FormRequest_STEP_READY && !ms.isStillVoter(p.ID) {
 			continue // it was removed since, or has to join
 		}
-		r, err := ms.askForm(ctx, p.ID, req)
+		r, err := ms.sendForm(ctx, p.ID, req)
 		if err == nil {
 			err = see(p.ID, r)
 		}
@@ -238,10 +238,10 @@ func (ms *Members) each(ctx context.Context, req *peerpb.FormRequest, see func(i
 	return first
 }
 
-func (ms *Members) askForm(ctx context.Context, id string, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, ms.port.DialTimeout+time.Second)
+func (ms *Members) sendForm(ctx context.Context, id string, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout+time.Second)
 	defer cancel()
-	conn, err := ms.port.Ready(ctx, id)
+	conn, err := ms.mux.BulkConn(ctx, id)
 	if err != nil {
 		return nil, fmt.Errorf("%w: peer %s: %w", mux.ErrNotReady, id, err)
 	}
@@ -252,17 +252,17 @@ func (ms *Members) askForm(ctx context.Context, id string, req *peerpb.FormReque
 	return r, nil
 }
 
-// votes reports whether the peer id is still a voter. All peers were voters when the cluster
+// isStillVoter reports whether the peer id is still a voter. All peers were voters when the cluster
 // formed.
-func (ms *Members) votes(id string) bool {
+func (ms *Members) isStillVoter(id string) bool {
 	if !ms.running.Load() {
 		return true
 	}
-	s, ok := find(ms.log.Configuration(), id)
+	s, ok := findServer(ms.log.Configuration(), id)
 	return ok && s.Suffrage == raft.Voter
 }
 
-func (ms *Members) formPeers() []*peerpb.Member {
+func (ms *Members) initialPeers() []*peerpb.Member {
 	out := make([]*peerpb.Member, len(ms.cfg.Peers))
 	for i, p := range ms.cfg.Peers {
 		out[i] = &peerpb.Member{Id: p.ID, Address: p.Address}
@@ -270,7 +270,7 @@ func (ms *Members) formPeers() []*peerpb.Member {
 	return out
 }
 
-func samePeers(a, b []*peerpb.Member) bool {
+func isSamePeerList(a, b []*peerpb.Member) bool {
 	if len(a) != len(b) {
 		return false
 	}
@@ -282,7 +282,7 @@ func samePeers(a, b []*peerpb.Member) bool {
 	return true
 }
 
-func listPeers(l []*peerpb.Member) string {
+func formatPeers(l []*peerpb.Member) string {
 	s := "["
 	for i, p := range l {
 		if i > 0 {

@@ -13,7 +13,7 @@ import (
 //
 //  1. An empty peer asks the peers that it knows whether it is a member.
 //  2. The leader answers from its configuration, after a read-index round. The peer may join only
-//     as a learner. With Config.AutoJoin, the leader may add it now: see takein.go.
+//     as a learner. With Config.AutoJoin, the leader may add it now: see autoadd.go.
 //  3. The peer writes the cluster's identity into a durable marker, and starts Raft without a
 //     configuration.
 //  4. The leader, which has been trying to reach the peer, sends it the log.
@@ -21,32 +21,32 @@ import (
 // An empty peer that is a voter has lost its data, and perhaps a vote. It stays out until an
 // operator removes it and adds it again.
 
-// standing is the leader's answer about a peer's place in the cluster.
-type standing struct {
-	verdict     peerpb.AdmitResponse_Verdict
-	clusterID   []byte
-	incarnation uint64
-	members     []*peerpb.Member
-	level       uint32
-	succeeds    uint64
-	position    *peerpb.Position
+// membershipStatus is the leader's answer about a peer's place in the cluster.
+type membershipStatus struct {
+	verdict             peerpb.AdmitResponse_Verdict
+	clusterID           []byte
+	incarnation         uint64
+	members             []*peerpb.Member
+	level               uint32
+	replacedIncarnation uint64
+	position            *peerpb.Position
 }
 
-func (s standing) scope() *peerpb.Scope {
-	return &peerpb.Scope{ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.succeeds}
+func (s membershipStatus) scope() *peerpb.Scope {
+	return &peerpb.Scope{ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.replacedIncarnation}
 }
 
-// ask asks the given peers, one after the other, until it gets an answer.
-func (ms *Members) ask(ctx context.Context, ids []string) (s standing, at string, err error) {
+// queryStatus asks the given peers, one after the other, until it gets an answer.
+func (ms *Members) queryStatus(ctx context.Context, ids []string) (s membershipStatus, at string, err error) {
 	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
-	if ms.cfg.Levels != nil {
-		req.Level, _ = ms.cfg.Levels()
+	if ms.cfg.FormatLevels != nil {
+		req.Level, _ = ms.cfg.FormatLevels()
 	}
 	err = fmt.Errorf("%w: no peer to ask", mux.ErrNotReady)
 	for _, id := range ids {
-		resp, askErr := ms.askAdmit(ctx, id, req)
+		resp, askErr := ms.sendAdmit(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
-			return standing{
+			return membershipStatus{
 				resp.GetVerdict(), resp.GetClusterId(), resp.GetIncarnation(), resp.GetMembers(),
 				resp.GetLevel(), resp.GetSucceeds(), resp.GetPosition(),
 			}, id, nil
@@ -56,13 +56,13 @@ func (ms *Members) ask(ctx context.Context, ids []string) (s standing, at string
 		}
 		err = askErr
 	}
-	return standing{}, "", err
+	return membershipStatus{}, "", err
 }
 
-func (ms *Members) askAdmit(ctx context.Context, id string, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, ms.port.DialTimeout+time.Second)
+func (ms *Members) sendAdmit(ctx context.Context, id string, req *peerpb.AdmitRequest) (*peerpb.AdmitResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, ms.mux.DialTimeout+time.Second)
 	defer cancel()
-	conn, err := ms.port.Ready(ctx, id)
+	conn, err := ms.mux.BulkConn(ctx, id)
 	if err != nil {
 		return nil, fmt.Errorf("%w: peer %s: %w", mux.ErrNotReady, id, err)
 	}
@@ -75,30 +75,30 @@ func (ms *Members) askAdmit(ctx context.Context, id string, req *peerpb.AdmitReq
 
 // joinStep asks to join the cluster. An error names the obstacle.
 func (ms *Members) joinStep(ctx context.Context) error {
-	s, at, err := ms.ask(ctx, ms.acquainted())
+	s, at, err := ms.queryStatus(ctx, ms.knownPeerIDs())
 	if err != nil {
 		return err
 	}
 	switch s.verdict {
 	case peerpb.AdmitResponse_VERDICT_LEARNER:
 	case peerpb.AdmitResponse_VERDICT_VOTER:
-		if ms.joinsAlone(ms.cfg.ID) {
-			return &told{ErrWiped, fmt.Sprintf("cluster %x: this peer lost its data, and it may have voted there. It joins again by itself after 'spikectl cluster remove %s', at a peer that serves", s.clusterID, ms.cfg.ID)}
+		if ms.canAutoJoin(ms.cfg.ID) {
+			return &remoteError{ErrVoterWiped, fmt.Sprintf("cluster %x: this peer lost its data, and it may have voted there. It joins again by itself after 'spikectl cluster remove %s', at a peer that serves", s.clusterID, ms.cfg.ID)}
 		}
-		return fmt.Errorf("cluster %x: %w", s.clusterID, ErrWiped)
+		return fmt.Errorf("cluster %x: %w", s.clusterID, ErrVoterWiped)
 	case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
 		if ms.cfg.ColdStart {
 			return fmt.Errorf("cluster %x: %w: %s takes it in by itself if that cluster was just restored; else 'spikectl cluster join %s HOST:PORT' does", s.clusterID, ErrNotAdmitted, ms.cfg.Peers[0].ID, ms.cfg.ID)
 		}
 		return fmt.Errorf("cluster %x: %w: it joins by itself after 'spikectl cluster join %s HOST:PORT', at a peer that serves", s.clusterID, ErrNotAdmitted, ms.cfg.ID)
 	default:
-		return ms.refusal(s, at)
+		return ms.rejectionError(s, at)
 	}
 	if len(s.clusterID) != 16 || s.incarnation == 0 || len(s.members) == 0 {
 		return fmt.Errorf("%w: peer %s did not say of which cluster it is", mux.ErrNotReady, at)
 	}
-	ms.step.Lock()
-	defer ms.step.Unlock()
+	ms.stepMu.Lock()
+	defer ms.stepMu.Unlock()
 	if ms.ctx.Err() != nil {
 		return mux.ErrStopped
 	}
@@ -106,40 +106,40 @@ func (ms *Members) joinStep(ctx context.Context) error {
 		return nil // prepared for forming, or admitted, in the meantime
 	}
 	m := &peerpb.Marker{
-		ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.succeeds,
+		ClusterId: s.clusterID, Incarnation: s.incarnation, Succeeds: s.replacedIncarnation,
 		Self: ms.cfg.ID, Peers: s.members, Joined: true, JoinedAt: s.position,
 	}
-	if ms.joinsAlone(ms.cfg.ID) {
+	if ms.canAutoJoin(ms.cfg.ID) {
 		m.Learning = []*peerpb.Member{{Id: ms.cfg.ID, Address: ms.cfg.Advertise}}
 	}
 	if err := ms.setMarker(m, peerpb.Phase_PHASE_READY); err != nil {
 		return err
 	}
 	ms.cfg.Logger.Info("this peer was admitted as a learner", "cluster", fmt.Sprintf("%x", s.clusterID), "incarnation", s.incarnation)
-	return ms.start()
+	return ms.startRaft()
 }
 
-func (ms *Members) refusal(s standing, at string) error {
+func (ms *Members) rejectionError(s membershipStatus, at string) error {
 	switch s.verdict {
 	case peerpb.AdmitResponse_VERDICT_FOREIGN:
 		m := ms.marker.Load()
 		if string(s.clusterID) != string(m.GetClusterId()) {
 			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
-				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeep)
+				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeepDataHint)
 		}
 		return fmt.Errorf("%w: peer %s is of cluster %x incarnation %d, this peer has the data of %x incarnation %d",
 			mux.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
 	case peerpb.AdmitResponse_VERDICT_WRONG_ID:
 		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id", mux.ErrWrongPeer, ms.cfg.ID)
 	case peerpb.AdmitResponse_VERDICT_LEVEL:
-		return fmt.Errorf("%w (level %d)", ErrLevel, s.level)
+		return fmt.Errorf("%w (level %d)", ErrFormatLevelTooNew, s.level)
 	}
 	return fmt.Errorf("%w: peer %s: %v", mux.ErrNotReady, at, s.verdict)
 }
 
-// bootJoined makes the first term of a joining peer durable. From then on its log file counts as
+// initJoinedPeer makes the first term of a joining peer durable. From then on its log file counts as
 // data, and a loss of the file is noticed.
-func (ms *Members) bootJoined(m *peerpb.Marker) error {
+func (ms *Members) initJoinedPeer(m *peerpb.Marker) error {
 	if term, err := ms.data.Log.Stable.Term(); err != nil || term == 0 {
 		if err := ms.data.Log.Stable.SetTerm(1); err != nil {
 			return fmt.Errorf("join: %w", err)

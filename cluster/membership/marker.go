@@ -28,10 +28,10 @@ import (
 //	body      peerpb.Marker, deterministic protobuf
 //	32 bytes  SHA-256 of everything before
 const (
-	MarkerFile   = "marker" // name of the marker file in the data directory
-	markerMagic  = "SPIKEHA\x00"
-	markerFormat = 1
-	markerLimit  = 1 << 20
+	MarkerFile     = "marker" // name of the marker file in the data directory
+	markerMagic    = "SPIKEHA\x00"
+	markerFormat   = 1
+	maxMarkerBytes = 1 << 20
 )
 
 func encodeMarker(m *peerpb.Marker) ([]byte, error) {
@@ -58,7 +58,7 @@ func decodeMarker(b []byte) (*peerpb.Marker, error) {
 		return nil, fmt.Errorf("%w: format 0", ErrCorruptMarker)
 	}
 	n := binary.BigEndian.Uint32(b[12:])
-	if n > markerLimit || len(b) != 16+int(n)+sha256.Size {
+	if n > maxMarkerBytes || len(b) != 16+int(n)+sha256.Size {
 		return nil, fmt.Errorf("%w: wrong length", ErrCorruptMarker)
 	}
 	body, sum := b[:16+n], b[16+n:]
@@ -120,11 +120,11 @@ func (ms *Members) Scope() *peerpb.Scope {
 	if !ok {
 		return nil
 	}
-	return &peerpb.Scope{ClusterId: id[:], Incarnation: inc, Succeeds: succeeds(ms.marker.Load())}
+	return &peerpb.Scope{ClusterId: id[:], Incarnation: inc, Succeeds: replacedIncarnation(ms.marker.Load())}
 }
 
-// Ours reports whether a call comes from this cluster and incarnation.
-func (ms *Members) Ours(s *peerpb.Scope) bool {
+// IsOwnCluster reports whether a call comes from this cluster and incarnation.
+func (ms *Members) IsOwnCluster(s *peerpb.Scope) bool {
 	id, inc, ok := ms.Identity()
 	return ok && string(s.GetClusterId()) == string(id[:]) && s.GetIncarnation() == inc
 }
@@ -147,7 +147,7 @@ func (ms *Members) setMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 // openData opens the log and the snapshots, and checks them against the marker m. m is nil when
 // there is no marker.
 func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Options) (*storage.Data, error) {
-	o.New = m == nil
+	o.IsNewPeer = m == nil
 	data, err := storage.Open(ctx, dir, o)
 	if err != nil {
 		return nil, err
@@ -156,13 +156,13 @@ func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Optio
 	phase := m.GetPhase()
 	switch {
 	case err != nil:
-	case phase < peerpb.Phase_PHASE_READY && has && !attempting(m): // see seed
+	case phase < peerpb.Phase_PHASE_READY && has && !isColdStartPending(m): // see seed
 		err = fmt.Errorf("%w: %s has Raft data, but no marker says of which cluster", mux.ErrForeignData, dir)
 	case phase >= peerpb.Phase_PHASE_STARTED:
 		// The library also takes snapshots for state. But only the log file has the term and the
 		// vote, and a peer that ever ran has a term.
 		if term, failed := data.Log.Stable.Term(); !has || failed != nil || term == 0 {
-			err = fmt.Errorf("%w (%s)", ErrLostData, dir)
+			err = fmt.Errorf("%w (%s)", ErrRaftDataLost, dir)
 		}
 	}
 	if err != nil {

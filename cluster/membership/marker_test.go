@@ -13,7 +13,7 @@ func TestGoldenMarker(t *testing.T) {
 		Peers: []*peerpb.Member{{Id: "n1", Address: "a:1"}, {Id: "n2", Address: "b:2"}},
 	})
 	testkit.Must(t, err)
-	testkit.Golden(t, "marker", marker)
+	testkit.CheckGolden(t, "marker", marker)
 }
 
 func FuzzMarker(f *testing.F) {

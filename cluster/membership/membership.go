@@ -26,15 +26,15 @@
 // # Files
 //
 //	marker.go                the durable record of the cluster that this peer belongs to
-//	places.go                the addresses of peers
+//	addresses.go                the addresses of peers
 //	form.go, coldstart.go    begin a cluster, on the coordinator
 //	prepare.go               the same, on the other peers
 //	join.go                  lets this peer join a cluster
 //	view.go                  decides which peers count as members, also while this peer's log is old
-//	belong.go                finds out that this peer was removed
+//	check.go                finds out that this peer was removed
 //	fence.go                 finds out that a recovery left this peer or another one behind
 //	change.go                makes changes, on the leader
-//	ask.go                   sends changes to the leader, from any peer
+//	request.go                   sends changes to the leader, from any peer
 //	cleanup.go               removes dead members
 //	seed.go, recover.go      work on the data of stopped peers
 package membership
@@ -60,27 +60,27 @@ import (
 type Log interface {
 	// Start runs Raft on the data of this peer. It is called once.
 	Start() error
-	// Leader returns the id of the leader that this peer knows, or "".
-	Leader() string
-	// Leads returns the term in which this peer leads, or 0 when it does not lead.
-	Leads() (term uint64)
+	// LeaderID returns the id of the leader that this peer knows, or "".
+	LeaderID() string
+	// LeaderTerm returns the term in which this peer leads, or 0 when it does not lead.
+	LeaderTerm() (term uint64)
 	// Configuration returns the newest configuration, committed or not. It is empty until there is
 	// one.
 	Configuration() raft.Configuration
 	// ConfigurationIndex returns the index of that configuration, and whether it is committed.
 	ConfigurationIndex() (index uint64, committed bool, err error)
-	// Position returns the end of this peer's log. It is zero until Raft runs.
-	Position() Position
-	// Confirm returns nil once a majority of the voters has confirmed, after the call, that this
+	// LastPosition returns the end of this peer's log. It is zero until Raft runs.
+	LastPosition() Position
+	// ConfirmLeadership returns nil once a majority of the voters has confirmed, after the call, that this
 	// peer leads.
-	Confirm(context.Context) error
-	// Answering returns the members among the given ones that answer this leader in its term.
-	Answering(context.Context, []raft.Server) map[string]bool
-	// CaughtUp returns nil when the learner id has enough of the log to vote. Otherwise it returns
+	ConfirmLeadership(context.Context) error
+	// ReachableMembers returns the members among the given ones that answer this leader in its term.
+	ReachableMembers(context.Context, []raft.Server) map[string]bool
+	// CheckCaughtUp returns nil when the learner id has enough of the log to vote. Otherwise it returns
 	// a *NotCaughtUpError.
-	CaughtUp(ctx context.Context, id string) error
+	CheckCaughtUp(ctx context.Context, id string) error
 	// Change commits a configuration in which one server has changed. It fails with
-	// ErrChangeUnderWay when the newest configuration is no longer the one at index.
+	// ErrChangeInProgress when the newest configuration is no longer the one at index.
 	Change(ctx context.Context, op raft.ConfigurationChangeCommand, server raft.Server, index uint64) error
 	// Transfer hands leadership to the peer to, or to any voter when to is "".
 	Transfer(ctx context.Context, to string) error
@@ -105,20 +105,20 @@ type Config struct {
 	ID, Dir, Advertise string
 	Peers, Join        []Peer // sorted by id
 
-	ColdStart bool
-	Origin    Origin
-	AutoJoin  string
-	TakeIn    func(ctx context.Context, setting, id, address string) error
-	Levels    func() (knows, uses uint32)
+	ColdStart     bool
+	RestoreSource RestoreSource
+	AutoJoin      string
+	AutoAddPeer   func(ctx context.Context, setting, id, address string) error
+	FormatLevels  func() (knows, uses uint32)
 
 	DeadAfter  time.Duration
 	MinVoters  int
 	RemoveDead func(ctx context.Context, id string, silent time.Duration) error
 
-	Election time.Duration // Raft's election timeout
-	Settled  time.Duration // time with a leader after which no recovery elsewhere ends this peer
-	Patience time.Duration // limit for a call whose context has no deadline
-	Answer   time.Duration // longest time that Log.Answering takes
+	ElectionTimeout time.Duration // Raft's election timeout
+	StableAfter     time.Duration // time with a leader after which no recovery elsewhere ends this peer
+	RequestTimeout  time.Duration // limit for a call whose context has no deadline
+	ProbeTimeout    time.Duration // longest time that Log.ReachableMembers takes
 
 	Logger *slog.Logger
 	// Called when a marker is durable, for tests that crash there.
@@ -131,17 +131,17 @@ type Members struct {
 	log    Log
 	alarms *alarm.Set
 	data   *storage.Data
-	port   *mux.Port       // set by Start
+	mux    *mux.Mux        // set by Start
 	ctx    context.Context // ends when the peer begins to stop
 
-	step   sync.Mutex // held during a step, which changes the marker and may start Raft
+	stepMu sync.Mutex // held during a step, which changes the marker and may start Raft
 	marker atomic.Pointer[peerpb.Marker]
 
-	running  atomic.Bool // true while Raft runs
-	changing sync.Mutex  // held while this peer, as leader, changes the members
-	places   places
+	running   atomic.Bool // true while Raft runs
+	changeMu  sync.Mutex  // held while this peer, as leader, changes the members
+	addresses addressBook
 
-	learned atomic.Pointer[view] // members that other peers reported, while this peer's log is older
+	learnedView atomic.Pointer[memberView] // members that other peers reported, while this peer's log is older
 	// True from a start with earlier data until the other voters were asked for the members.
 	unverified atomic.Bool
 	// True when the log has reached the position at which this peer joined.
@@ -149,8 +149,8 @@ type Members struct {
 
 	removed atomic.Bool // the leader answered that this peer is not a member
 	// Ticks of belong that found a leader, minus those that found none. Bounded.
-	settled atomic.Int64
-	apart   atomic.Int64 // ticks of belong until the alarm PeerApart ends, see compareIncarnation
+	stableTicks     atomic.Int64
+	splitBrainTicks atomic.Int64 // ticks of belong until the alarm PeerSplitBrain ends, see compareIncarnation
 
 	mu      sync.Mutex // guards problem
 	problem error      // reason why forming or joining is blocked, or nil
@@ -169,7 +169,7 @@ func Open(opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o 
 	}
 	switch m.GetPhase() {
 	case peerpb.Phase_PHASE_RECOVERING:
-		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrRecovering)
+		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrRecoveryInterrupted)
 	case peerpb.Phase_PHASE_SUPERSEDED:
 		return nil, nil, fmt.Errorf("%s: %w", c.Dir, ErrSuperseded)
 	}
@@ -184,11 +184,11 @@ func Open(opening, ctx context.Context, c Config, log Log, alarms *alarm.Set, o 
 
 // Start sets the port through which this peer reaches the others. It runs Raft when the cluster has
 // formed before.
-func (ms *Members) Start(p *mux.Port) error {
-	ms.port = p
+func (ms *Members) Start(p *mux.Mux) error {
+	ms.mux = p
 	if _, _, formed := ms.Identity(); formed {
 		ms.unverified.Store(true)
-		return ms.start()
+		return ms.startRaft()
 	}
 	return nil
 }
@@ -196,21 +196,21 @@ func (ms *Members) Start(p *mux.Port) error {
 // Run forms or joins the cluster, and looks after the members, until the peer stops.
 func (ms *Members) Run() {
 	var wg sync.WaitGroup
-	for _, loop := range []func(){ms.form, ms.belong, ms.fence, ms.cleanup} {
+	for _, loop := range []func(){ms.runFormation, ms.runMembershipCheck, ms.runFencing, ms.runDeadMemberCleanup} {
 		wg.Go(loop)
 	}
 	wg.Wait()
 }
 
-// Idle waits until no step is in progress. Once the peer stops, no new step begins, so Raft cannot
-// be started after Idle.
-func (ms *Members) Idle() {
-	ms.step.Lock()
-	defer ms.step.Unlock()
+// WaitIdle waits until no step is in progress. Once the peer stops, no new step begins, so Raft cannot
+// be started after WaitIdle.
+func (ms *Members) WaitIdle() {
+	ms.stepMu.Lock()
+	defer ms.stepMu.Unlock()
 }
 
-// Removed reports whether this peer knows that it is no longer a member.
-func (ms *Members) Removed() bool { return ms.removed.Load() }
+// IsRemoved reports whether this peer knows that it is no longer a member.
+func (ms *Members) IsRemoved() bool { return ms.removed.Load() }
 
 // Problem returns the reason why forming or joining is blocked, or ErrRemoved.
 func (ms *Members) Problem() error {
@@ -229,13 +229,13 @@ func (ms *Members) setProblem(err error) {
 	}
 }
 
-// start runs Raft. It writes the first configuration before, unless the log has it already. Start
+// startRaft runs Raft. It writes the first configuration before, unless the log has it already. Start
 // calls it, or a step does, and only once.
-func (ms *Members) start() error {
+func (ms *Members) startRaft() error {
 	if m := ms.marker.Load(); m.GetPhase() == peerpb.Phase_PHASE_READY {
 		first := ms.bootstrap
 		if m.GetJoined() {
-			first = ms.bootJoined
+			first = ms.initJoinedPeer
 		}
 		if err := first(m); err != nil {
 			return err
@@ -248,8 +248,8 @@ func (ms *Members) start() error {
 	return nil
 }
 
-// find returns the server with the given id, if the configuration has it.
-func find(c raft.Configuration, id string) (raft.Server, bool) {
+// findServer returns the server with the given id, if the configuration has it.
+func findServer(c raft.Configuration, id string) (raft.Server, bool) {
 	for _, s := range c.Servers {
 		if string(s.ID) == id {
 			return s, true

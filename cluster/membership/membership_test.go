@@ -35,18 +35,18 @@ type fakeLog struct {
 }
 
 func (l *fakeLog) Start() error                      { return nil }
-func (l *fakeLog) Leader() string                    { return "n1" }
-func (l *fakeLog) Position() Position                { return Position{} }
-func (l *fakeLog) Leads() uint64                     { return 7 }
+func (l *fakeLog) LeaderID() string                  { return "n1" }
+func (l *fakeLog) LastPosition() Position            { return Position{} }
+func (l *fakeLog) LeaderTerm() uint64                { return 7 }
 func (l *fakeLog) Configuration() raft.Configuration { return l.conf }
 func (l *fakeLog) ConfigurationIndex() (uint64, bool, error) {
 	return l.index, true, nil
 }
-func (l *fakeLog) Confirm(context.Context) error          { return nil }
-func (l *fakeLog) CaughtUp(context.Context, string) error { return l.behind }
-func (l *fakeLog) Fail(err error)                         { l.failed = err }
+func (l *fakeLog) ConfirmLeadership(context.Context) error     { return nil }
+func (l *fakeLog) CheckCaughtUp(context.Context, string) error { return l.behind }
+func (l *fakeLog) Fail(err error)                              { l.failed = err }
 
-func (l *fakeLog) Answering(_ context.Context, members []raft.Server) map[string]bool {
+func (l *fakeLog) ReachableMembers(_ context.Context, members []raft.Server) map[string]bool {
 	alive := map[string]bool{}
 	for _, m := range members {
 		alive[string(m.ID)] = !slices.Contains(l.silent, string(m.ID))
@@ -56,7 +56,7 @@ func (l *fakeLog) Answering(_ context.Context, members []raft.Server) map[string
 
 func (l *fakeLog) Change(_ context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64) error {
 	if index != l.index {
-		return ErrChangeUnderWay
+		return ErrChangeInProgress
 	}
 	l.changes = append(l.changes, fmt.Sprintf("%v %s", op, s.ID))
 	return nil
@@ -75,9 +75,9 @@ func (noState) Write(io.Writer) error { return nil }
 func TestSeedIsDurable(t *testing.T) {
 	t.Parallel()
 	const snapshot = "n1.seed/snapshots/*.tmp"
-	durabletest.Check(t, func(dir string) func() error {
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
-			return Seed(t.Context(), Seeding{Dir: filepath.Join(dir, "n1"), ID: "n1", Address: "n1:1",
+			return Seed(t.Context(), SeedOptions{Dir: filepath.Join(dir, "n1"), ID: "n1", Address: "n1:1",
 				ClusterID: [16]byte{1}, Incarnation: 5, Index: 9, Term: 3, State: noState{}})
 		}
 	}, ".", "n1.seed/log.db",
@@ -85,19 +85,19 @@ func TestSeedIsDurable(t *testing.T) {
 		"n1.seed/.new-*", "n1.seed", "n1.seed", ".")
 }
 
-// aMember opens the membership of n1 on seeded data, with the given log.
-func aMember(t *testing.T, log Log) (ms *Members, dir string) {
+// newTestMember opens the membership of n1 on seeded data, with the given log.
+func newTestMember(t *testing.T, log Log) (ms *Members, dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "n1")
-	testkit.Must(t, Seed(t.Context(), Seeding{Dir: dir, ID: "n1", Address: "n1:1", ClusterID: [16]byte{1}, Incarnation: 5, Index: 9, Term: 3, State: noState{}}))
+	testkit.Must(t, Seed(t.Context(), SeedOptions{Dir: dir, ID: "n1", Address: "n1:1", ClusterID: [16]byte{1}, Incarnation: 5, Index: 9, Term: 3, State: noState{}}))
 	quiet := slog.New(slog.DiscardHandler)
-	ms, data, err := Open(t.Context(), t.Context(), Config{ID: "n1", Dir: dir, Logger: quiet, Election: time.Second, Settled: time.Hour, Patience: 5 * time.Second},
+	ms, data, err := Open(t.Context(), t.Context(), Config{ID: "n1", Dir: dir, Logger: quiet, ElectionTimeout: time.Second, StableAfter: time.Hour, RequestTimeout: 5 * time.Second},
 		log, alarm.NewSet(quiet), storage.Options{SnapshotBytes: 1 << 20, Logger: hclog.NewNullLogger()})
 	testkit.Must(t, err)
 	t.Cleanup(func() { testkit.Must(t, data.Close()) })
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)
-	p := mux.New(t.Context(), mux.Config{ID: "n1", Listener: ln, Security: testkit.NewAuthority(t).Identity(t, "n1"), Logger: quiet, DialTimeout: time.Second, ConnAge: time.Hour,
+	p := mux.New(t.Context(), mux.Config{ID: "n1", Listener: ln, Security: testkit.NewAuthority(t).Identity(t, "n1"), Logger: quiet, DialTimeout: time.Second, MaxConnAge: time.Hour,
 		DialTCP: func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no peer runs here") }}, nil)
 	t.Cleanup(p.Close)
 	testkit.Must(t, ms.Start(p))
@@ -111,7 +111,7 @@ func TestChangesAreDecidedOnTheConfiguration(t *testing.T) {
 	for i := range log.conf.Servers {
 		log.conf.Servers[i].Address = raft.ServerAddress(string(log.conf.Servers[i].ID) + ":1")
 	}
-	ms, _ := aMember(t, log)
+	ms, _ := newTestMember(t, log)
 	late := &NotCaughtUpError{ID: "n4"}
 	for name, c := range map[string]struct {
 		silent []string
@@ -122,7 +122,7 @@ func TestChangesAreDecidedOnTheConfiguration(t *testing.T) {
 	}{
 		"a learner comes":           {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n5", "n5:1") }, change: "AddNonvoter n5"},
 		"it is there":               {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n4", "n4:1") }},
-		"at another's address":      {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n5", "n2:1") }, want: ErrMember},
+		"at another's address":      {do: func(ctx context.Context) error { return ms.AddLearner(ctx, "n5", "n2:1") }, want: ErrMemberExists},
 		"it gets a vote":            {do: func(ctx context.Context) error { return ms.Promote(ctx, "n4") }, change: "AddVoter n4"},
 		"it lags":                   {behind: late, do: func(ctx context.Context) error { return ms.Promote(ctx, "n4") }, want: ErrNotCaughtUp},
 		"a voter goes":              {do: func(ctx context.Context) error { return ms.Remove(ctx, "n2") }, change: "RemoveServer n2"},
@@ -143,10 +143,10 @@ func TestChangesAreDecidedOnTheConfiguration(t *testing.T) {
 }
 
 // A peer ends only when a higher incarnation has replaced its own.
-func TestWhatDoesNotSupersede(t *testing.T) {
+func TestUnrelatedIncarnationsDoNotSupersede(t *testing.T) {
 	t.Parallel()
 	log := &fakeLog{conf: configuration([]string{"n1"}, []string{"n3"})}
-	ms, dir := aMember(t, log)
+	ms, dir := newTestMember(t, log)
 	own, incarnation, _ := ms.Identity()
 	foreign := own
 	foreign[0]++
@@ -158,7 +158,7 @@ func TestWhatDoesNotSupersede(t *testing.T) {
 	compareIncarnation("n1", own[:], incarnation, incarnation)
 	compareIncarnation("n1", own[:], incarnation-1, incarnation)
 	compareIncarnation("n1", own[:], incarnation+1, incarnation-1) // recovered independently of this incarnation
-	compareIncarnation("n1", own[:], rehearsal.Of(incarnation), rehearsal.Of(incarnation)-1)
+	compareIncarnation("n1", own[:], rehearsal.IncarnationFor(incarnation), rehearsal.IncarnationFor(incarnation)-1)
 	compareIncarnation("n2", own[:], incarnation+1, incarnation) // not a member
 	compareIncarnation("n3", own[:], incarnation+1, incarnation) // a learner
 	if m, err := ReadMarker(dir); err != nil || m.GetPhase() != peerpb.Phase_PHASE_STARTED || log.failed != nil {

@@ -13,29 +13,29 @@ import (
 
 // Form answers the calls of a peer that forms the cluster.
 func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.FormResponse, error) {
-	from, err := mux.Caller(ctx)
+	from, err := mux.CallerID(ctx)
 	if err != nil {
 		return nil, err
 	}
-	ms.step.Lock()
-	defer ms.step.Unlock()
-	verdict, err := ms.formFor(from, req)
+	ms.stepMu.Lock()
+	defer ms.stepMu.Unlock()
+	verdict, err := ms.handleFormStep(from, req)
 	if err != nil {
 		// A running peer learns its own problems in belong, which also notices when they end.
 		if !ms.running.Load() {
 			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
 		}
-		if !errors.Is(err, ErrPeersDiffer) && !errors.Is(err, mux.ErrForeignData) && !errors.Is(err, ErrNotRestoring) {
+		if !errors.Is(err, ErrPeerListMismatch) && !errors.Is(err, mux.ErrForeignData) && !errors.Is(err, ErrRestoreFlagMismatch) {
 			verdict = peerpb.FormResponse_VERDICT_FAILED
 		}
 	}
 	m := ms.marker.Load()
 	return &peerpb.FormResponse{
-		ColdStart: ms.cfg.ColdStart, Verdict: verdict, Phase: m.GetPhase(), ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation(), Peers: ms.formPeers(),
+		ColdStart: ms.cfg.ColdStart, Verdict: verdict, Phase: m.GetPhase(), ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation(), Peers: ms.initialPeers(),
 	}, nil
 }
 
-func (ms *Members) formFor(from string, req *peerpb.FormRequest) (peerpb.FormResponse_Verdict, error) {
+func (ms *Members) handleFormStep(from string, req *peerpb.FormRequest) (peerpb.FormResponse_Verdict, error) {
 	if req.GetStep() == peerpb.FormRequest_STEP_INSPECT {
 		return peerpb.FormResponse_VERDICT_OK, nil
 	}
@@ -50,7 +50,7 @@ func (ms *Members) formFor(from string, req *peerpb.FormRequest) (peerpb.FormRes
 	if m.GetPhase() >= peerpb.Phase_PHASE_READY {
 		// A crash or an error came after the marker was written, and before Raft started.
 		if !ms.running.Load() {
-			return peerpb.FormResponse_VERDICT_OK, ms.start()
+			return peerpb.FormResponse_VERDICT_OK, ms.startRaft()
 		}
 		return peerpb.FormResponse_VERDICT_OK, nil
 	}
@@ -58,16 +58,16 @@ func (ms *Members) formFor(from string, req *peerpb.FormRequest) (peerpb.FormRes
 		// This peer joins a cluster, and does not form one.
 		return peerpb.FormResponse_VERDICT_NOT_PREPARED, nil
 	}
-	if !samePeers(req.GetPeers(), ms.formPeers()) {
+	if !isSamePeerList(req.GetPeers(), ms.initialPeers()) {
 		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w: peer %s expects %s, this peer %s",
-			ErrPeersDiffer, from, listPeers(req.GetPeers()), listPeers(ms.formPeers()))
+			ErrPeerListMismatch, from, formatPeers(req.GetPeers()), formatPeers(ms.initialPeers()))
 	}
 	if from != ms.cfg.Peers[0].ID || from == ms.cfg.ID {
 		return peerpb.FormResponse_VERDICT_NOT_COORDINATOR, nil
 	}
 	// Configured for a restore, this peer does not become part of a new cluster.
 	if m == nil && ms.cfg.ColdStart {
-		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without it", ErrNotRestoring, from)
+		return peerpb.FormResponse_VERDICT_PEERS_DIFFER, fmt.Errorf("%w; peer %s was started without it", ErrRestoreFlagMismatch, from)
 	}
 	if req.GetStep() == peerpb.FormRequest_STEP_READY {
 		if m == nil {
@@ -82,7 +82,7 @@ func (ms *Members) formFor(from string, req *peerpb.FormRequest) (peerpb.FormRes
 		return peerpb.FormResponse_VERDICT_FAILED, nil
 	}
 	return peerpb.FormResponse_VERDICT_OK, ms.setMarker(&peerpb.Marker{
-		ClusterId: req.GetClusterId(), Incarnation: req.GetIncarnation(), Self: ms.cfg.ID, Peers: ms.formPeers(),
+		ClusterId: req.GetClusterId(), Incarnation: req.GetIncarnation(), Self: ms.cfg.ID, Peers: ms.initialPeers(),
 	}, peerpb.Phase_PHASE_PREPARED)
 }
 
@@ -101,11 +101,11 @@ func (ms *Members) bootstrap(m *peerpb.Marker) error {
 		}
 		var c raft.Configuration
 		for _, p := range m.GetPeers() {
-			c.Servers = append(c.Servers, server(p.GetId(), p.GetAddress()))
+			c.Servers = append(c.Servers, newVoter(p.GetId(), p.GetAddress()))
 		}
 		conf := raft.DefaultConfig()
 		conf.LocalID = raft.ServerID(ms.cfg.ID)
-		if err := raft.BootstrapCluster(conf, ms.data.Cache, ms.data.Log.Stable, ms.data.Snapshots, noTransport(), c); err != nil {
+		if err := raft.BootstrapCluster(conf, ms.data.Cache, ms.data.Log.Stable, ms.data.Snapshots, unusedTransport(), c); err != nil {
 			return fmt.Errorf("bootstrap: %w", err)
 		}
 	}
@@ -113,8 +113,8 @@ func (ms *Members) bootstrap(m *peerpb.Marker) error {
 }
 
 func (ms *Members) becomeReady() error {
-	ms.step.Lock()
-	defer ms.step.Unlock()
+	ms.stepMu.Lock()
+	defer ms.stepMu.Unlock()
 	return ms.readyLocked()
 }
 
@@ -130,5 +130,5 @@ func (ms *Members) readyLocked() error {
 	if ms.running.Load() {
 		return nil
 	}
-	return ms.start()
+	return ms.startRaft()
 }

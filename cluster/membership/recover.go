@@ -26,7 +26,7 @@ import (
 // snapshot with a configuration that has only this peer. Entries that only the lost peers had are
 // lost too. Three measures keep them from coming back:
 //
-//   - The snapshot's index is recoveryGap above every previous index. So no index ever means two
+//   - The snapshot's index is recoveryIndexGap above every previous index. So no index ever means two
 //     entries, even for clients and write ids that remember one.
 //   - The cluster gets a higher incarnation, drawn at random. So two independent recoveries do not
 //     get the same one. Peers of different incarnations exchange neither Raft's messages nor calls.
@@ -37,13 +37,13 @@ import (
 // The library's RecoverCluster is not used. It puts the snapshot at the last index. It also deletes
 // the entries without a durable mark that a recovery has begun.
 
-// recoveryGap is larger than the number of entries that the lost peers can have committed beyond
+// recoveryIndexGap is larger than the number of entries that the lost peers can have committed beyond
 // this peer's log.
-const recoveryGap = 1 << 32
+const recoveryIndexGap = 1 << 32
 
-// Report describes the content of a stopped peer's data directory. A running peer without a leader
+// DataDirReport describes the content of a stopped peer's data directory. A running peer without a leader
 // can also report on its data.
-type Report struct {
+type DataDirReport struct {
 	ID                  string
 	ClusterID           [16]byte
 	Incarnation         uint64
@@ -53,25 +53,25 @@ type Report struct {
 	SupersededBy        uint64   // incarnation of the recovered cluster that stopped this peer; 0: none
 }
 
-// Newer reports whether r has entries that b lacks, by the rule of elections.
-func (r Report) Newer(b Report) bool {
+// IsNewerThan reports whether r has entries that b lacks, by the rule of elections.
+func (r DataDirReport) IsNewerThan(b DataDirReport) bool {
 	return r.LastTerm > b.LastTerm || r.LastTerm == b.LastTerm && r.LastIndex > b.LastIndex
 }
 
-// Recovery holds the parameters of Recover.
-type Recovery struct {
+// RecoverOptions holds the parameters of Recover.
+type RecoverOptions struct {
 	Dir     string
 	Address string // address at which other peers will reach this peer
-	// Others holds the reports of the other survivors.
-	Others []Report
+	// OtherSurvivors holds the reports of the other survivors.
+	OtherSurvivors []DataDirReport
 	// StateMachine is an empty state machine. Recover feeds it the data, and then discards it.
 	StateMachine raftfsm.StateMachine
 	Logger       *slog.Logger // default: discard
-	// Force permits a recovery although a report in Others is newer.
+	// Force permits a recovery although a report in OtherSurvivors is newer.
 	Force bool
-	// Mistaken permits the recovery of a peer that an earlier recovery left behind. What was acknowledged
+	// AllowSuperseded permits the recovery of a peer that an earlier recovery left behind. What was acknowledged
 	// since then by the peer that was recovered by mistake is lost.
-	Mistaken bool
+	AllowSuperseded bool
 	// DryRun checks everything, and changes nothing.
 	DryRun bool
 
@@ -81,10 +81,10 @@ type Recovery struct {
 // InspectData describes the data directory of a stopped peer. It checks the data as a start does.
 // Like a start, it removes unfinished snapshots, and log entries that contradict the newest
 // snapshot. Its errors are those of Start.
-func InspectData(ctx context.Context, dir string) (Report, error) {
-	p, err := openStopped(ctx, dir, nil)
+func InspectData(ctx context.Context, dir string) (DataDirReport, error) {
+	p, err := openOfflineData(ctx, dir, nil)
 	if err != nil {
-		return Report{}, err
+		return DataDirReport{}, err
 	}
 	defer p.close()
 	r, _, err := p.report()
@@ -97,13 +97,13 @@ func InspectData(ctx context.Context, dir string) (Report, error) {
 // After a crash at any step, call Recover again. The peer does not start until then. A further call
 // after success changes nothing.
 //
-// Errors: ErrNewerPeer, ErrForeignData (a report of another cluster), ErrNothingToRecover,
+// Errors: ErrOtherPeerHasNewerData, ErrForeignData (a report of another cluster), ErrNothingToRecover,
 // ErrSuperseded and those of Start. Nothing was changed after these errors.
-func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64, err error) {
-	if err := validAddress(r.Address); err != nil {
+func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incarnation uint64, err error) {
+	if err := validateAddress(r.Address); err != nil {
 		return before, 0, err
 	}
-	p, err := openStopped(ctx, r.Dir, r.Logger)
+	p, err := openOfflineData(ctx, r.Dir, r.Logger)
 	if err != nil {
 		return before, 0, err
 	}
@@ -113,7 +113,7 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 	if err != nil {
 		return before, 0, err
 	}
-	if before.SupersededBy > 0 && !r.Mistaken {
+	if before.SupersededBy > 0 && !r.AllowSuperseded {
 		return before, 0, fmt.Errorf("%s: %w", r.Dir, ErrSuperseded)
 	}
 	if len(before.Members) == 0 {
@@ -122,7 +122,7 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(before.Members) == 1 && before.Members[0] == (Member{before.ID, r.Address, true}) {
 		return before, before.Incarnation, nil // recovered already
 	}
-	for _, o := range r.Others {
+	for _, o := range r.OtherSurvivors {
 		switch {
 		case o.ID == before.ID:
 			return before, 0, fmt.Errorf("%w: a report on %s itself", ErrInvalidChange, o.ID)
@@ -130,15 +130,15 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 			return before, 0, fmt.Errorf("%w: peer %s is of cluster %x, this data of %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
 		case o.Incarnation > before.Incarnation:
 			return before, 0, fmt.Errorf("%w: peer %s is of incarnation %d, this data of %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
-		case o.Incarnation == before.Incarnation && o.Newer(before) && !r.Force:
-			return before, 0, fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrNewerPeer,
+		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
+			return before, 0, fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrOtherPeerHasNewerData,
 				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)
 		}
 	}
 	plan := m.GetRecovery()
 	if plan == nil {
 		plan = &peerpb.Recovery{Incarnation: max(m.GetIncarnation(), m.GetSupersededBy()) + 1 + rand.Uint64N(1<<20),
-			LastTerm: before.LastTerm, LastIndex: before.LastIndex, Index: before.LastIndex + recoveryGap}
+			LastTerm: before.LastTerm, LastIndex: before.LastIndex, Index: before.LastIndex + recoveryIndexGap}
 	}
 	if r.DryRun {
 		return before, plan.GetIncarnation(), nil
@@ -166,8 +166,8 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 			err = fmt.Errorf("%s: %w", name, err)
 		}
 	}
-	step("note that recovery begins", func() error { return p.mark(m, peerpb.Phase_PHASE_RECOVERING) })
-	step("fold the log into a snapshot", func() error { return p.fold(r, plan) })
+	step("note that recovery begins", func() error { return p.writeMarker(m, peerpb.Phase_PHASE_RECOVERING) })
+	step("fold the log into a snapshot", func() error { return p.writeRecoverySnapshot(r, plan) })
 	step("drop the log", func() error {
 		first, last, err := p.data.Log.Bounds()
 		if err != nil || first == 0 {
@@ -179,20 +179,20 @@ func Recover(ctx context.Context, r Recovery) (before Report, incarnation uint64
 	done.Incarnation, done.Joined, done.Recovery, done.Succeeds, done.Apart = plan.GetIncarnation(), false, nil, max(before.Incarnation, m.GetSupersededBy()), nil
 	done.SupersededBy = 0
 	done.Peers = []*peerpb.Member{{Id: before.ID, Address: r.Address}}
-	step("note the new incarnation", func() error { return p.mark(done, peerpb.Phase_PHASE_STARTED) })
+	step("note the new incarnation", func() error { return p.writeMarker(done, peerpb.Phase_PHASE_STARTED) })
 	return before, plan.GetIncarnation(), err
 }
 
-// stopped holds the open data of a peer that does not run.
-type stopped struct {
+// offlineData holds the open data of a peer that does not run.
+type offlineData struct {
 	dir    string
 	lock   *os.File
 	marker *peerpb.Marker
 	data   *storage.Data
 }
 
-// openStopped opens and checks the data of a peer that does not run.
-func openStopped(ctx context.Context, dir string, logger *slog.Logger) (*stopped, error) {
+// openOfflineData opens and checks the data of a peer that does not run.
+func openOfflineData(ctx context.Context, dir string, logger *slog.Logger) (*offlineData, error) {
 	if _, err := os.Stat(dir); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrNothingToRecover, err)
 	}
@@ -206,7 +206,7 @@ func openStopped(ctx context.Context, dir string, logger *slog.Logger) (*stopped
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)
 	}
-	lock, err := storage.Lock(dir)
+	lock, err := storage.LockDir(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -214,15 +214,15 @@ func openStopped(ctx context.Context, dir string, logger *slog.Logger) (*stopped
 	if err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
-	return &stopped{dir, lock, m, data}, nil
+	return &offlineData{dir, lock, m, data}, nil
 }
 
-func (p *stopped) close() {
+func (p *offlineData) close() {
 	_ = p.data.Close() // each change is already durable
 	_ = p.lock.Close()
 }
 
-func (p *stopped) mark(m *peerpb.Marker, phase peerpb.Phase) error {
+func (p *offlineData) writeMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Phase = phase
 	return WriteMarker(p.dir, m)
@@ -230,9 +230,9 @@ func (p *stopped) mark(m *peerpb.Marker, phase peerpb.Phase) error {
 
 // report describes the opened data. After a crash during a recovery, it describes the data from
 // before the recovery.
-func (p *stopped) report() (Report, raft.Configuration, error) {
+func (p *offlineData) report() (DataDirReport, raft.Configuration, error) {
 	m := p.marker
-	r := Report{ID: m.GetSelf(), ClusterID: [16]byte(m.GetClusterId()), Incarnation: m.GetIncarnation(), SupersededBy: m.GetSupersededBy()}
+	r := DataDirReport{ID: m.GetSelf(), ClusterID: [16]byte(m.GetClusterId()), Incarnation: m.GetIncarnation(), SupersededBy: m.GetSupersededBy()}
 	var conf raft.Configuration
 	list, err := p.data.Snapshots.List()
 	if err != nil {
@@ -266,9 +266,9 @@ func (p *stopped) report() (Report, raft.Configuration, error) {
 	return r, conf, nil
 }
 
-// fold writes the snapshot from which a recovered peer starts, unless an earlier attempt has done
+// writeRecoverySnapshot writes the snapshot from which a recovered peer starts, unless an earlier attempt has done
 // so.
-func (p *stopped) fold(r Recovery, plan *peerpb.Recovery) error {
+func (p *offlineData) writeRecoverySnapshot(r RecoverOptions, plan *peerpb.Recovery) error {
 	list, err := p.data.Snapshots.List()
 	if err != nil {
 		return err
@@ -307,7 +307,7 @@ func (p *stopped) fold(r Recovery, plan *peerpb.Recovery) error {
 	if err != nil {
 		return err
 	}
-	sink, err := seedSink(p.data.Snapshots, p.marker.GetSelf(), plan.GetAddress(), plan.GetIndex(), plan.GetLastTerm())
+	sink, err := createSeedSnapshot(p.data.Snapshots, p.marker.GetSelf(), plan.GetAddress(), plan.GetIndex(), plan.GetLastTerm())
 	if err != nil {
 		return err
 	}

@@ -17,8 +17,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable"
 )
 
-// Seeding describes the content of a new data directory.
-type Seeding struct {
+// SeedOptions describes the content of a new data directory.
+type SeedOptions struct {
 	Dir         string // data directory; must not exist, or must be empty
 	ID, Address string // id and address of the peer
 	ClusterID   [16]byte
@@ -35,9 +35,9 @@ type Seeding struct {
 
 // Seed creates the data directory of a peer that is a cluster of its own, from a state that came
 // from elsewhere. Other peers can join it. The directory appears complete or not at all. Errors:
-// ErrDirExists, ErrInvalidChange (the address or the indexes are not valid).
-func Seed(ctx context.Context, s Seeding) error {
-	if err := validAddress(s.Address); err != nil {
+// ErrDirNotEmpty, ErrInvalidChange (the address or the indexes are not valid).
+func Seed(ctx context.Context, s SeedOptions) error {
+	if err := validateAddress(s.Address); err != nil {
 		return err
 	}
 	if s.ID == "" || s.ClusterID == [16]byte{} || s.Incarnation == 0 || s.Term == 0 || s.Index < s.StateIndex || s.Term < s.StateTerm {
@@ -46,7 +46,7 @@ func Seed(ctx context.Context, s Seeding) error {
 	if list, err := os.ReadDir(s.Dir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	} else if len(list) > 0 {
-		return fmt.Errorf("%w: %s", ErrDirExists, s.Dir)
+		return fmt.Errorf("%w: %s", ErrDirNotEmpty, s.Dir)
 	}
 	if s.Logger == nil {
 		s.Logger = slog.New(slog.DiscardHandler)
@@ -72,12 +72,12 @@ func Seed(ctx context.Context, s Seeding) error {
 	return fmt.Errorf("make the data of peer %s: %w", s.ID, err)
 }
 
-func (s Seeding) write(ctx context.Context, dir string) error {
-	data, err := storage.Open(ctx, dir, storage.Options{New: true, SnapshotBytes: 1 << 62, Logger: raftlogger.New(s.Logger)})
+func (s SeedOptions) write(ctx context.Context, dir string) error {
+	data, err := storage.Open(ctx, dir, storage.Options{IsNewPeer: true, SnapshotBytes: 1 << 62, Logger: raftlogger.New(s.Logger)})
 	if err != nil {
 		return err
 	}
-	err = s.fill(data, s.ID, s.Address)
+	err = s.writeState(data, s.ID, s.Address)
 	if err = errors.Join(err, ctx.Err(), data.Close()); err != nil {
 		return err
 	}
@@ -85,33 +85,33 @@ func (s Seeding) write(ctx context.Context, dir string) error {
 		Self: s.ID, Peers: []*peerpb.Member{{Id: s.ID, Address: s.Address}}})
 }
 
-// fill writes the state into the empty stores of a peer.
-func (s Seeding) fill(data *storage.Data, id, address string) error {
-	sink, err := seedSink(data.Snapshots, id, address, s.Index, s.Term)
+// writeState writes the state into the empty stores of a peer.
+func (s SeedOptions) writeState(data *storage.Data, id, address string) error {
+	sink, err := createSeedSnapshot(data.Snapshots, id, address, s.Index, s.Term)
 	if err != nil {
 		return err
 	}
-	if err := raftfsm.Write(sink, s.State, s.StateIndex, s.StateTerm); err != nil {
+	if err := raftfsm.WriteSnapshot(sink, s.State, s.StateIndex, s.StateTerm); err != nil {
 		return err
 	}
 	// Without this, the first leader would begin in a lower term than its data has.
 	return data.Log.Stable.SetTerm(s.Term)
 }
 
-// seedSink begins a snapshot of a cluster with one member.
-func seedSink(snapshots raft.SnapshotStore, id, address string, index, term uint64) (raft.SnapshotSink, error) {
-	conf := raft.Configuration{Servers: []raft.Server{server(id, address)}}
-	return snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, noTransport())
+// createSeedSnapshot begins a snapshot of a cluster with one member.
+func createSeedSnapshot(snapshots raft.SnapshotStore, id, address string, index, term uint64) (raft.SnapshotSink, error) {
+	conf := raft.Configuration{Servers: []raft.Server{newVoter(id, address)}}
+	return snapshots.Create(raft.SnapshotVersionMax, index, term, conf, index, unusedTransport())
 }
 
-// server returns a server that votes. A configuration change may override the vote.
-func server(id, address string) raft.Server {
+// newVoter returns a server that votes. A configuration change may override the vote.
+func newVoter(id, address string) raft.Server {
 	return raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(address)}
 }
 
-// noTransport returns a transport that is never used. The library needs one to write addresses into
+// unusedTransport returns a transport that is never used. The library needs one to write addresses into
 // a field that only old versions read.
-func noTransport() raft.Transport {
+func unusedTransport() raft.Transport {
 	_, t := raft.NewInmemTransport("")
 	return t
 }

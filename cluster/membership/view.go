@@ -36,19 +36,19 @@ func (p Position) isAfter(q Position) bool {
 	return p.Term > q.Term || p.Term == q.Term && p.Index > q.Index
 }
 
-func (p Position) proto() *peerpb.Position { return &peerpb.Position{Term: p.Term, Index: p.Index} }
+func (p Position) toProto() *peerpb.Position { return &peerpb.Position{Term: p.Term, Index: p.Index} }
 
-func positionOf(p *peerpb.Position) Position { return Position{p.GetTerm(), p.GetIndex()} }
+func positionFromProto(p *peerpb.Position) Position { return Position{p.GetTerm(), p.GetIndex()} }
 
-// view is a list of members, and the end of the log that has them.
-type view struct {
+// memberView is a list of members, and the end of the log that has them.
+type memberView struct {
 	raft.Configuration
 	position Position
 }
 
 // IsMember reports whether the peer id counts as a member now.
 func (ms *Members) IsMember(id string) bool {
-	_, ok := find(ms.view(), id)
+	_, ok := findServer(ms.currentView(), id)
 	return ok
 }
 
@@ -56,46 +56,46 @@ func (ms *Members) IsMember(id string) bool {
 // It must exchange no message of Raft before.
 func (ms *Members) IsVerified() bool { return !ms.unverified.Load() }
 
-// view returns the peers that count as members now.
-func (ms *Members) view() raft.Configuration {
-	if v := ms.learned.Load(); v != nil {
-		if v.position.isAfter(ms.log.Position()) {
+// currentView returns the peers that count as members now.
+func (ms *Members) currentView() raft.Configuration {
+	if v := ms.learnedView.Load(); v != nil {
+		if v.position.isAfter(ms.log.LastPosition()) {
 			return v.Configuration
 		}
-		ms.learned.CompareAndSwap(v, nil)
+		ms.learnedView.CompareAndSwap(v, nil)
 	}
-	return ms.known()
+	return ms.localView()
 }
 
-// known returns the members by this peer's own data. A peer that joined replays old configurations, so
+// localView returns the members by this peer's own data. A peer that joined replays old configurations, so
 // the list that it got at joining counts until it has caught up. A peer without data has only its settings.
-func (ms *Members) known() raft.Configuration {
+func (ms *Members) localView() raft.Configuration {
 	m := ms.marker.Load()
 	if m.GetJoined() && !ms.caughtUp.Load() {
-		if positionOf(m.GetJoinedAt()).isAfter(ms.log.Position()) {
-			return configurationOf(m.GetPeers())
+		if positionFromProto(m.GetJoinedAt()).isAfter(ms.log.LastPosition()) {
+			return configurationFromProto(m.GetPeers())
 		}
 		ms.caughtUp.Store(true)
 	}
 	if conf := ms.log.Configuration(); len(conf.Servers) > 0 {
 		return conf
 	}
-	conf := configurationOf(m.GetPeers())
+	conf := configurationFromProto(m.GetPeers())
 	for _, p := range slices.Concat(ms.cfg.Peers, ms.cfg.Join) {
-		conf.Servers = append(conf.Servers, server(p.ID, p.Address))
+		conf.Servers = append(conf.Servers, newVoter(p.ID, p.Address))
 	}
 	return conf
 }
 
-// configured returns the peers of a setting, without those that this peer knows to have left. Settings
+// withoutFormerMembers returns the peers of a setting, without those that this peer knows to have left. Settings
 // are seldom cleaned up after a removal.
-func (ms *Members) configured(peers []Peer) (servers []raft.Server) {
-	m, known := ms.marker.Load(), ms.known()
-	once := configurationOf(slices.Concat(m.GetPeers(), m.GetSuperseded()))
+func (ms *Members) withoutFormerMembers(peers []Peer) (servers []raft.Server) {
+	m, known := ms.marker.Load(), ms.localView()
+	once := configurationFromProto(slices.Concat(m.GetPeers(), m.GetSuperseded()))
 	for _, p := range peers {
-		_, is := find(known, p.ID)
-		if _, was := find(once, p.ID); is || !was {
-			servers = append(servers, server(p.ID, p.Address))
+		_, is := findServer(known, p.ID)
+		if _, was := findServer(once, p.ID); is || !was {
+			servers = append(servers, newVoter(p.ID, p.Address))
 		}
 	}
 	return servers
@@ -104,28 +104,28 @@ func (ms *Members) configured(peers []Peer) (servers []raft.Server) {
 // refreshView asks other peers for their members, and reports whether one of them answered. It takes at
 // most two election timeouts.
 func (ms *Members) refreshView() (answered bool) {
-	known := ms.known()
+	known := ms.localView()
 	voters := slices.DeleteFunc(slices.Clone(known.Servers), func(s raft.Server) bool { return s.Suffrage != raft.Voter })
-	ids := ms.others(voters)
+	ids := ms.otherIDs(voters)
 	// The number of other voters that make a majority, with this peer if it votes.
 	need := len(voters)/2 + 1 - (len(voters) - len(ids))
-	answers := ms.askMembers(ids)
+	answers := ms.fetchViews(ids)
 	if len(answers) < max(need, 1) {
-		if named := ms.askMembers(ms.others(ms.configured(ms.cfg.Join))); len(named) > 0 {
+		if named := ms.fetchViews(ms.otherIDs(ms.withoutFormerMembers(ms.cfg.Join))); len(named) > 0 {
 			answers, need = append(answers, named...), 0
 		}
 	}
 	// A peer that follows a new leader must not forget it because no other peer answers.
-	if len(answers) > 0 || ms.log.Leader() == "" {
-		ms.learned.Store(merge(view{known, ms.log.Position()}, answers, need))
+	if len(answers) > 0 || ms.log.LeaderID() == "" {
+		ms.learnedView.Store(mergeViews(memberView{known, ms.log.LastPosition()}, answers, need))
 	}
 	return len(answers) > 0
 }
 
-// merge returns the members on which all answers that are newer than own agree, or nil if none is newer.
+// mergeViews returns the members on which all answers that are newer than own agree, or nil if none is newer.
 // With fewer than need such answers, the result has no member that own lacks.
-func merge(own view, answers []view, need int) *view {
-	newer := slices.DeleteFunc(answers, func(a view) bool { return !a.position.isAfter(own.position) })
+func mergeViews(own memberView, answers []memberView, need int) *memberView {
+	newer := slices.DeleteFunc(answers, func(a memberView) bool { return !a.position.isAfter(own.position) })
 	if len(newer) == 0 {
 		return nil
 	}
@@ -135,7 +135,7 @@ func merge(own view, answers []view, need int) *view {
 	merged := newer[0]
 	for _, a := range newer[1:] {
 		merged.Servers = slices.DeleteFunc(merged.Servers, func(s raft.Server) bool {
-			_, listed := find(a.Configuration, string(s.ID))
+			_, listed := findServer(a.Configuration, string(s.ID))
 			return !listed
 		})
 		if a.position.isAfter(merged.position) {
@@ -145,15 +145,15 @@ func merge(own view, answers []view, need int) *view {
 	return &merged
 }
 
-// askMembers asks the given peers at once, and returns the answers that come within an election timeout.
-func (ms *Members) askMembers(ids []string) (answers []view) {
-	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.Election)
+// fetchViews asks the given peers at once, and returns the answers that come within an election timeout.
+func (ms *Members) fetchViews(ids []string) (answers []memberView) {
+	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.ElectionTimeout)
 	defer cancel()
 	var mu sync.Mutex // guards answers
 	var wait sync.WaitGroup
 	for _, id := range ids {
 		wait.Go(func() {
-			conn, err := ms.port.Ask(id)
+			conn, err := ms.mux.ControlConn(id)
 			if err != nil {
 				return
 			}
@@ -163,7 +163,7 @@ func (ms *Members) askMembers(ids []string) (answers []view) {
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			answers = append(answers, view{configurationOf(resp.GetMembers()), positionOf(resp.GetPosition())})
+			answers = append(answers, memberView{configurationFromProto(resp.GetMembers()), positionFromProto(resp.GetPosition())})
 		})
 	}
 	wait.Wait()
@@ -173,23 +173,23 @@ func (ms *Members) askMembers(ids []string) (answers []view) {
 // Members answers a member that asks for the members. The answer comes from this peer's own data, never
 // from what other peers have told it.
 func (ms *Members) Members(_ context.Context, req *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
-	if !ms.running.Load() || ms.removed.Load() || !ms.Ours(req.GetScope()) {
+	if !ms.running.Load() || ms.removed.Load() || !ms.IsOwnCluster(req.GetScope()) {
 		return nil, status.Errorf(codes.FailedPrecondition, "%s does not run as a member of this cluster", ms.cfg.ID)
 	}
-	position := ms.log.Position() // before the members, which are then not older
-	return &peerpb.MembersResponse{Members: wireMembers(ms.known()), Position: position.proto()}, nil
+	position := ms.log.LastPosition() // before the members, which are then not older
+	return &peerpb.MembersResponse{Members: membersToProto(ms.localView()), Position: position.toProto()}, nil
 }
 
-func wireMembers(c raft.Configuration) (list []*peerpb.Member) {
+func membersToProto(c raft.Configuration) (list []*peerpb.Member) {
 	for _, s := range c.Servers {
 		list = append(list, &peerpb.Member{Id: string(s.ID), Address: string(s.Address), Learner: s.Suffrage != raft.Voter})
 	}
 	return list
 }
 
-func configurationOf(list []*peerpb.Member) (c raft.Configuration) {
+func configurationFromProto(list []*peerpb.Member) (c raft.Configuration) {
 	for _, m := range list {
-		s := server(m.GetId(), m.GetAddress())
+		s := newVoter(m.GetId(), m.GetAddress())
 		if m.GetLearner() {
 			s.Suffrage = raft.Nonvoter
 		}

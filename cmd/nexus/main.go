@@ -17,12 +17,12 @@ func main() {
 	started := time.Now()
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()
-	err := node.App(os.Stderr).RunContext(ctx, os.Args)
+	err := node.NewApp(os.Stderr).RunContext(ctx, os.Args)
 	if err == nil {
 		return
 	}
 	fmt.Fprintln(os.Stderr, "nexus:", err)
-	if ctx.Err() == nil && node.RestartsItself(err, time.Since(started)) {
+	if ctx.Err() == nil && node.ShouldSelfRestart(err, time.Since(started)) {
 		fmt.Fprintln(os.Stderr, "nexus: starting itself again")
 		fmt.Fprintln(os.Stderr, "nexus: cannot start itself again:", node.Restart())
 	}

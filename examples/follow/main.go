@@ -37,7 +37,7 @@ func follow(ctx context.Context, path string) error {
 	defer source.Close()
 	secrets, err := client.New(client.Config{
 		Addresses: strings.Split(os.Getenv("SPIKE_NEXUS_API_URLS"), ","),
-		TLS:       source.Client(identity.Nexus("spike.ist")),
+		TLS:       source.Client(identity.AuthorizeNexus("spike.ist")),
 	})
 	if err != nil {
 		return err

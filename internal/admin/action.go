@@ -14,28 +14,28 @@ import (
 type Action struct {
 	Route  string
 	Method string
-	// Answer carries out the request. It calls decode to read the request, and returns the answer.
-	Answer func(ctx context.Context, r store.Request, decode func(any) error) (any, error)
+	// Handle carries out the request. It calls decode to read the request, and returns the answer.
+	Handle func(ctx context.Context, r store.Request, decode func(any) error) (any, error)
 }
 
-// patience bounds an action whose rule sets no other bound.
-const patience = 5 * time.Second
+// defaultTimeout bounds an action whose rule sets no other bound.
+const defaultTimeout = 5 * time.Second
 
-// rule defines which roles may ask for an action, and what the audit log says about it.
-type rule[Q any] struct {
-	op     string // name of the action in the audit log
-	roles  []secret.Role
-	within time.Duration // time limit; 0 means patience
-	// about returns the text that describes the request in the audit log, and an error if the
+// actionSpec defines which roles may ask for an action, and what the audit log says about it.
+type actionSpec[Q any] struct {
+	op      string // name of the action in the audit log
+	roles   []secret.Role
+	timeout time.Duration // time limit; 0 means patience
+	// describe returns the text that describes the request in the audit log, and an error if the
 	// request is invalid. Optional.
-	about func(Q) (detail string, invalid error)
+	describe func(Q) (detail string, invalid error)
 }
 
 // wiper is a request that contains a secret.
 type wiper interface{ Wipe() }
 
-// change returns an action that changes the cluster.
-func change[Q, A any](a *Admin, route string, rule rule[Q], do func(context.Context, Q) (A, error)) Action {
+// writeAction returns an action that changes the cluster.
+func writeAction[Q, A any](a *Service, route string, rule actionSpec[Q], do func(context.Context, Q) (A, error)) Action {
 	return Action{route, http.MethodPost, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
 		var q Q
 		if err := decode(&q); err != nil {
@@ -44,45 +44,45 @@ func change[Q, A any](a *Admin, route string, rule rule[Q], do func(context.Cont
 		if secret, ok := any(&q).(wiper); ok {
 			defer secret.Wipe()
 		}
-		return operate(ctx, a, r, rule, q, do)
+		return runAudited(ctx, a, r, rule, q, do)
 	}}
 }
 
-// order returns a change without an answer.
-func order[Q any](a *Admin, route string, rule rule[Q], do func(context.Context, Q) error) Action {
-	return change(a, route, rule, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, do(ctx, q) })
+// writeActionNoResult returns a change without an answer.
+func writeActionNoResult[Q any](a *Service, route string, rule actionSpec[Q], do func(context.Context, Q) error) Action {
+	return writeAction(a, route, rule, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, do(ctx, q) })
 }
 
-// question returns an action that changes nothing.
-func question[A any](a *Admin, method, route, op string, roles []secret.Role, do func(context.Context) (A, error)) Action {
+// readAction returns an action that changes nothing.
+func readAction[A any](a *Service, method, route, op string, roles []secret.Role, do func(context.Context) (A, error)) Action {
 	return Action{route, method, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
 		if method == http.MethodPost {
 			if err := decode(&struct{}{}); err != nil {
 				return nil, err
 			}
 		}
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
 		defer cancel()
-		if err := a.cfg.Door.Ask(r, store.Act{Op: op, Roles: roles}); err != nil {
+		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: op, Roles: roles}); err != nil {
 			return nil, err
 		}
 		return do(ctx)
 	}}
 }
 
-// inquiry returns a question that has a request. Its record has the object of the request, and the
+// readActionWithBody returns a question that has a request. Its record has the object of the request, and the
 // detail that about returns.
-func inquiry[Q, A any](a *Admin, route string, rule rule[Q], object func(Q) string,
+func readActionWithBody[Q, A any](a *Service, route string, rule actionSpec[Q], object func(Q) string,
 	do func(context.Context, store.Request, Q) (A, error)) Action {
 	return Action{route, http.MethodPost, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
 		var q Q
 		if err := decode(&q); err != nil {
 			return nil, err
 		}
-		ctx, cancel := context.WithTimeout(ctx, cmp.Or(rule.within, patience))
+		ctx, cancel := context.WithTimeout(ctx, cmp.Or(rule.timeout, defaultTimeout))
 		defer cancel()
-		detail, invalid := rule.about(q)
-		if err := a.cfg.Door.Ask(r, store.Act{Op: rule.op, Roles: rule.roles, Object: object(q), Detail: detail}); err != nil {
+		detail, invalid := rule.describe(q)
+		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: rule.op, Roles: rule.roles, Object: object(q), Detail: detail}); err != nil {
 			return nil, err
 		}
 		if invalid != nil {
@@ -95,34 +95,34 @@ func inquiry[Q, A any](a *Admin, route string, rule rule[Q], object func(Q) stri
 // minTimeout is the least time that a change gets, whatever timeout its caller has sent.
 const minTimeout = 3 * time.Second
 
-// detach returns the context for a change, which ends after limit at the latest. It ignores a caller
+// detachContext returns the context for a change, which ends after limit at the latest. It ignores a caller
 // that leaves, and a timeout below minTimeout. Otherwise the caller could end the wait for the result,
 // and so keep the outcome out of the audit log. Without a leader there is no result to wait for, so the
 // caller learns in its own time that nothing was changed.
-func (a *Admin) detach(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+func (a *Service) detachContext(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, max(time.Until(deadline), minTimeout))
 	}
 	detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 	stop := context.AfterFunc(ctx, func() {
-		if a.cfg.LacksLeader != nil && a.cfg.LacksLeader() {
+		if a.cfg.IsLeaderless != nil && a.cfg.IsLeaderless() {
 			cancel()
 		}
 	})
 	return detached, func() { stop(); cancel() }
 }
 
-// operate has the door authorise and record q, and then calls do. If the outcome cannot be
+// runAudited has the door authorise and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
-func operate[Q, A any](ctx context.Context, a *Admin, r store.Request, rule rule[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
-	ctx, cancel := a.detach(ctx, cmp.Or(rule.within, patience))
+func runAudited[Q, A any](ctx context.Context, a *Service, r store.Request, rule actionSpec[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
+	ctx, cancel := a.detachContext(ctx, cmp.Or(rule.timeout, defaultTimeout))
 	defer cancel()
-	act := store.Act{Op: rule.op, Roles: rule.roles}
+	act := store.AdminOp{Op: rule.op, Roles: rule.roles}
 	var invalid error
-	if rule.about != nil {
-		act.Detail, invalid = rule.about(q)
+	if rule.describe != nil {
+		act.Detail, invalid = rule.describe(q)
 	}
-	err = a.cfg.Door.Operate(r, &act, func() (err error) {
+	err = a.cfg.Store.RunAdminOp(r, &act, func() (err error) {
 		if invalid == nil {
 			answer, err = do(ctx, q)
 			return err

@@ -17,70 +17,72 @@ import (
 
 // Roles that may ask for an action. No policy can grant these actions (SPIKE ADR-0029).
 var (
-	superusers = []secret.Role{secret.RoleSuperuser}
-	readers    = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}
-	auditors   = []secret.Role{secret.RoleSuperuser, secret.RoleAuditor}
-	recoverers = []secret.Role{secret.RoleRecover}
-	starters   = []secret.Role{secret.RoleBootstrap, secret.RoleSuperuser}
-	observers  = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}
+	superuserRoles = []secret.Role{secret.RoleSuperuser}
+	readerRoles    = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}
+	auditorRoles   = []secret.Role{secret.RoleSuperuser, secret.RoleAuditor}
+	recoveryRoles  = []secret.Role{secret.RoleRecover}
+	bootstrapRoles = []secret.Role{secret.RoleBootstrap, secret.RoleSuperuser}
+	statusRoles    = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}
 )
 
 const (
-	// errandPatience is the time for which one request waits for work that may take longer.
-	errandPatience = 20 * time.Second
-	// rekeyPatience bounds a rekey, which waits for Keepers twice.
-	rekeyPatience = 25 * time.Second
-	// searchPatience is less than a client waits for an answer.
-	searchPatience = 6 * time.Second
-	// restorePatience bounds a request with a recovery share. The last share also refills the
+	// jobWaitTimeout is the time for which one request waits for work that may take longer.
+	jobWaitTimeout = 20 * time.Second
+	// rekeyTimeout bounds a rekey, which waits for Keepers twice.
+	rekeyTimeout = 25 * time.Second
+	// searchTimeout is less than a client waits for an answer.
+	searchTimeout = 6 * time.Second
+	// restoreTimeout bounds a request with a recovery share. The last share also refills the
 	// Keepers. SPIKE's SDK waits 10 s for the answer to begin.
-	restorePatience = 8 * time.Second
+	restoreTimeout = 8 * time.Second
 )
 
-var restoring = rule[types.RestoreRequest]{op: "operator.restore", roles: []secret.Role{secret.RoleRestore}, within: restorePatience, about: aboutShare}
+var restoreShareSpec = actionSpec[types.SubmitShareRequest]{op: "operator.restore", roles: []secret.Role{secret.RoleRestore}, timeout: restoreTimeout, describe: describeShare}
 
 // Actions returns the table of all actions whose requests and answers are JSON.
-func (a *Admin) Actions() []Action {
-	custody, backup, members := a.cfg.Custody, a.cfg.Backup, a.cfg.Members
+func (a *Service) Actions() []Action {
+	custody, backup, members := a.cfg.KeyManager, a.cfg.Backup, a.cfg.Members
 	return []Action{
-		question(a, http.MethodGet, types.RouteStatus, "cluster.status", observers, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
-		order(a, types.RouteInit, rule[types.InitRequest]{op: "cluster.initialise", roles: starters, about: aboutInit}, custody.Initialise),
+		readAction(a, http.MethodGet, types.RouteStatus, "cluster.status", statusRoles, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
+		writeActionNoResult(a, types.RouteInit, actionSpec[types.InitRequest]{op: "cluster.initialise", roles: bootstrapRoles, describe: describeInit}, custody.Initialize),
 
-		change(a, types.RouteRecover, rule[types.RecoverRequest]{op: "operator.recover", roles: recoverers, about: aboutRecover}, custody.RecoveryFiles),
-		order(a, types.RouteRecoverWritten, rule[types.RecoveryWrittenRequest]{op: "operator.recover.written", roles: recoverers, about: aboutWritten}, custody.RecoveryWritten),
-		change(a, types.RouteRestore, restoring, custody.Restore),
-		order(a, types.RouteSeal, rule[types.SealRequest]{op: "operator.seal", roles: superusers, about: aboutSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, true, q) }),
-		order(a, types.RouteUnseal, rule[types.SealRequest]{op: "operator.unseal", roles: superusers, about: aboutSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, false, q) }),
+		writeAction(a, types.RouteRecover, actionSpec[types.RecoverRequest]{op: "operator.recover", roles: recoveryRoles, describe: describeRecover}, custody.RecoveryFiles),
+		writeActionNoResult(a, types.RouteRecoverWritten, actionSpec[types.RecoveryWrittenRequest]{op: "operator.recover.written", roles: recoveryRoles, describe: describeRecoveryWritten}, custody.MarkRecoveryWritten),
+		writeAction(a, types.RouteRestore, restoreShareSpec, custody.SubmitRecoveryShare),
+		writeActionNoResult(a, types.RouteSeal, actionSpec[types.SealRequest]{op: "operator.seal", roles: superuserRoles, describe: describeSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, true, q) }),
+		writeActionNoResult(a, types.RouteUnseal, actionSpec[types.SealRequest]{op: "operator.unseal", roles: superuserRoles, describe: describeSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, false, q) }),
 
-		question(a, http.MethodGet, types.RouteKeys, "key.status", readers, custody.Keys),
-		order(a, types.RouteKeyRotate, rule[types.RotateRequest]{op: "key.rotate", roles: superusers, about: aboutRotate}, custody.RotateKeys),
-		change(a, types.RouteKeyPrune, rule[types.PruneKeysRequest]{op: "key.prune", roles: superusers, about: aboutPrune}, custody.PruneKeys),
-		order(a, types.RouteKeyRekey, rule[types.RekeyRequest]{op: "key.rekey", roles: superusers, within: rekeyPatience, about: aboutRekey}, custody.Rekey),
-		change(a, types.RouteKeyRekeyCancel, rule[struct{}]{op: "key.rekey.cancel", roles: superusers}, func(ctx context.Context, _ struct{}) (types.CancelAnswer, error) { return custody.CancelRekey(ctx) }),
-		question(a, http.MethodGet, types.RouteKeepers, "keeper.list", readers, func(ctx context.Context) (types.KeepersAnswer, error) { return custody.Keepers(ctx, false) }),
-		question(a, http.MethodPost, types.RouteKeepersVerify, "keeper.verify", readers, func(ctx context.Context) (types.KeepersAnswer, error) { return custody.Keepers(ctx, true) }),
+		readAction(a, http.MethodGet, types.RouteKeys, "key.status", readerRoles, custody.KeyStatus),
+		writeActionNoResult(a, types.RouteKeyRotate, actionSpec[types.RotateRequest]{op: "key.rotate", roles: superuserRoles, describe: describeRotate}, custody.RotateKeys),
+		writeAction(a, types.RouteKeyPrune, actionSpec[types.PruneKeysRequest]{op: "key.prune", roles: superuserRoles, describe: describePrune}, custody.PruneKeys),
+		writeActionNoResult(a, types.RouteKeyRekey, actionSpec[types.RekeyRequest]{op: "key.rekey", roles: superuserRoles, timeout: rekeyTimeout, describe: describeRekey}, custody.Rekey),
+		writeAction(a, types.RouteKeyRekeyCancel, actionSpec[struct{}]{op: "key.rekey.cancel", roles: superuserRoles}, func(ctx context.Context, _ struct{}) (types.CancelRekeyResponse, error) {
+			return custody.CancelRekey(ctx)
+		}),
+		readAction(a, http.MethodGet, types.RouteKeepers, "keeper.list", readerRoles, func(ctx context.Context) (types.KeepersResponse, error) { return custody.ListKeepers(ctx, false) }),
+		readAction(a, http.MethodPost, types.RouteKeepersVerify, "keeper.verify", readerRoles, func(ctx context.Context) (types.KeepersResponse, error) { return custody.ListKeepers(ctx, true) }),
 
-		inquiry(a, types.RouteAuditSearch, rule[types.AuditSearchRequest]{op: "audit.search", roles: auditors, within: searchPatience, about: aboutSearch},
-			func(q types.AuditSearchRequest) string { return q.Path }, a.search),
+		readActionWithBody(a, types.RouteAuditSearch, actionSpec[types.AuditSearchRequest]{op: "audit.search", roles: auditorRoles, timeout: searchTimeout, describe: describeSearch},
+			func(q types.AuditSearchRequest) string { return q.Path }, a.searchAudit),
 
-		question(a, http.MethodGet, types.RouteSnapshots, "snapshot.schedule", readers, backup.Care),
-		change(a, types.RouteSnapshotSave, rule[types.ErrandRequest]{op: "snapshot.save", roles: superusers, within: errandPatience, about: aboutErrand("snapshot ")}, backup.Save),
-		change(a, types.RouteSnapshotDrill, rule[types.ErrandRequest]{op: "snapshot.drill", roles: superusers, within: errandPatience, about: aboutErrand("drill ")}, backup.Drill),
+		readAction(a, http.MethodGet, types.RouteSnapshots, "snapshot.schedule", readerRoles, backup.Schedule),
+		writeAction(a, types.RouteSnapshotSave, actionSpec[types.JobRequest]{op: "snapshot.save", roles: superuserRoles, timeout: jobWaitTimeout, describe: describeJob("snapshot ")}, backup.Save),
+		writeAction(a, types.RouteSnapshotDrill, actionSpec[types.JobRequest]{op: "snapshot.drill", roles: superuserRoles, timeout: jobWaitTimeout, describe: describeJob("drill ")}, backup.Drill),
 
-		order(a, types.RouteMemberAdd, rule[types.AddMemberRequest]{op: "cluster.members.add", roles: superusers, about: aboutAdd}, members.Add),
-		order(a, types.RouteMemberPromote, memberRule("promote"), members.Promote),
-		order(a, types.RouteMemberDemote, memberRule("demote"), members.Demote),
-		order(a, types.RouteMemberRemove, memberRule("remove"), members.Remove),
-		order(a, types.RouteMemberTransfer, rule[types.MemberRequest]{op: "cluster.members.transfer", roles: superusers, about: aboutMember}, members.Transfer),
-		order(a, types.RouteMemberDrain, memberRule("drain"), members.Drain),
-		order(a, types.RouteMemberUndrain, memberRule("undrain"), members.Undrain),
+		writeActionNoResult(a, types.RouteMemberAdd, actionSpec[types.AddMemberRequest]{op: "cluster.members.add", roles: superuserRoles, describe: describeAddMember}, members.Add),
+		writeActionNoResult(a, types.RouteMemberPromote, memberActionSpec("promote"), members.Promote),
+		writeActionNoResult(a, types.RouteMemberDemote, memberActionSpec("demote"), members.Demote),
+		writeActionNoResult(a, types.RouteMemberRemove, memberActionSpec("remove"), members.Remove),
+		writeActionNoResult(a, types.RouteMemberTransfer, actionSpec[types.MemberRequest]{op: "cluster.members.transfer", roles: superuserRoles, describe: describeMember}, members.Transfer),
+		writeActionNoResult(a, types.RouteMemberDrain, memberActionSpec("drain"), members.Drain),
+		writeActionNoResult(a, types.RouteMemberUndrain, memberActionSpec("undrain"), members.Undrain),
 	}
 }
 
-// memberRule returns the rule for a change of one named member.
-func memberRule(change string) rule[types.MemberRequest] {
-	return rule[types.MemberRequest]{op: "cluster.members." + change, roles: superusers, about: func(q types.MemberRequest) (string, error) {
-		detail, invalid := aboutMember(q)
+// memberActionSpec returns the rule for a change of one named member.
+func memberActionSpec(change string) actionSpec[types.MemberRequest] {
+	return actionSpec[types.MemberRequest]{op: "cluster.members." + change, roles: superuserRoles, describe: func(q types.MemberRequest) (string, error) {
+		detail, invalid := describeMember(q)
 		if q.ID == "" {
 			invalid = secret.Invalid("id", "name the peer")
 		}
@@ -90,17 +92,17 @@ func memberRule(change string) rule[types.MemberRequest] {
 
 // Bounds of values in requests. The audit log may repeat values within these bounds.
 const (
-	maxMemberID   = 64
-	maxPurposes   = 16 // there are six
-	maxPurpose    = 16
-	maxRecipients = 255 // a share set has at most as many shares
-	maxKeepers    = 255
-	maxKeeperName = 255
-	maxNamed      = 1024 // bytes of Keepers' names in a record
-	maxIdentity   = 2048 // bytes of a SPIFFE id, by its specification
+	maxMemberIDBytes     = 64
+	maxPurposes          = 16 // there are six
+	maxPurposeBytes      = 16
+	maxRecipients        = 255 // a share set has at most as many shares
+	maxKeepers           = 255
+	maxKeeperNameBytes   = 255
+	maxAuditedNamesBytes = 1024 // bytes of Keepers' names in a record
+	maxSPIFFEIDBytes     = 2048 // bytes of a SPIFFE id, by its specification
 )
 
-func aboutInit(q types.InitRequest) (string, error) {
+func describeInit(q types.InitRequest) (string, error) {
 	detail := fmt.Sprintf("shares %d, threshold %d", q.Shares, q.Threshold)
 	if q.AllowSingleShare {
 		detail += ", a single share allowed"
@@ -111,8 +113,8 @@ func aboutInit(q types.InitRequest) (string, error) {
 	return detail, nil
 }
 
-// aboutRecover identifies the recipients by a hash, because they are people.
-func aboutRecover(q types.RecoverRequest) (string, error) {
+// describeRecover identifies the recipients by a hash, because they are people.
+func describeRecover(q types.RecoverRequest) (string, error) {
 	h := sha256.New()
 	for _, to := range q.Recipients {
 		fmt.Fprintln(h, to)
@@ -127,7 +129,7 @@ func aboutRecover(q types.RecoverRequest) (string, error) {
 	return detail, nil
 }
 
-func aboutWritten(q types.RecoveryWrittenRequest) (string, error) {
+func describeRecoveryWritten(q types.RecoveryWrittenRequest) (string, error) {
 	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
 		return "", secret.Invalid("shareSet", "give the id that the recovery files name")
@@ -135,7 +137,7 @@ func aboutWritten(q types.RecoveryWrittenRequest) (string, error) {
 	return fmt.Sprintf("share set %x", set), nil
 }
 
-func aboutShare(q types.RestoreRequest) (string, error) {
+func describeShare(q types.SubmitShareRequest) (string, error) {
 	isID := func(b []byte) bool { return len(b) == 0 || len(b) == 16 }
 	if len(q.Share) != 32 || !isID(q.Cluster) || !isID(q.Set) {
 		return "", &secret.Error{Code: secret.CodeInvalid, Subject: "share", Reason: "share_wrong", Message: "a share has 32 bytes, and the ids of its cluster and set have 16"}
@@ -143,19 +145,19 @@ func aboutShare(q types.RestoreRequest) (string, error) {
 	return "", nil
 }
 
-func aboutSeal(q types.SealRequest) (string, error) {
-	if len(q.Peer) > maxMemberID {
-		return forced("", q.Force), secret.Invalid("peer", "longer than a peer's id can be")
+func describeSeal(q types.SealRequest) (string, error) {
+	if len(q.Peer) > maxMemberIDBytes {
+		return appendForced("", q.Force), secret.Invalid("peer", "longer than a peer's id can be")
 	}
 	detail := ""
 	if q.Peer != "" {
 		detail = "peer " + q.Peer
 	}
-	return forced(detail, q.Force), nil
+	return appendForced(detail, q.Force), nil
 }
 
-// forced adds "forced" to a detail if the caller accepted the loss of the keys.
-func forced(detail string, force bool) string {
+// appendForced adds "forced" to a detail if the caller accepted the loss of the keys.
+func appendForced(detail string, force bool) string {
 	switch {
 	case !force:
 		return detail
@@ -165,15 +167,15 @@ func forced(detail string, force bool) string {
 	return detail + ", forced"
 }
 
-func aboutRotate(q types.RotateRequest) (string, error) {
-	tooLong := func(p string) bool { return len(p) > maxPurpose }
+func describeRotate(q types.RotateRequest) (string, error) {
+	tooLong := func(p string) bool { return len(p) > maxPurposeBytes }
 	if len(q.Purposes) > maxPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
 		return "", secret.Invalid("purposes", "there are no such purposes")
 	}
 	return strings.Join(q.Purposes, " "), nil
 }
 
-func aboutPrune(q types.PruneKeysRequest) (string, error) {
+func describePrune(q types.PruneKeysRequest) (string, error) {
 	detail := "archived before " + q.Before.UTC().Format(time.RFC3339)
 	if q.Before.After(time.Now()) {
 		return detail, secret.Invalid("before", "it lies in the future")
@@ -181,7 +183,7 @@ func aboutPrune(q types.PruneKeysRequest) (string, error) {
 	return detail, nil
 }
 
-func aboutRekey(q types.RekeyRequest) (string, error) {
+func describeRekey(q types.RekeyRequest) (string, error) {
 	detail := fmt.Sprintf("shares %d, threshold %d", q.Shares, q.Threshold)
 	if q.Force {
 		detail += ", force"
@@ -189,7 +191,7 @@ func aboutRekey(q types.RekeyRequest) (string, error) {
 	if q.AllowSingleShare {
 		detail += ", a single share allowed"
 	}
-	wrong := func(name string) bool { return name == "" || len(name) > maxKeeperName }
+	wrong := func(name string) bool { return name == "" || len(name) > maxKeeperNameBytes }
 	switch _, err := types.ParseID(q.ID); {
 	case err != nil:
 		return detail, err
@@ -198,16 +200,16 @@ func aboutRekey(q types.RekeyRequest) (string, error) {
 	case slices.ContainsFunc(q.Keepers, wrong):
 		return detail, secret.Invalid("keepers", "a name is empty or longer than a Keeper's can be")
 	}
-	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxNamed {
+	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxAuditedNamesBytes {
 		detail += ", Keepers " + names
 	}
 	return detail, nil
 }
 
-func aboutSearch(q types.AuditSearchRequest) (string, error) {
+func describeSearch(q types.AuditSearchRequest) (string, error) {
 	detail := "since " + q.Since.UTC().Format(time.RFC3339)
 	switch {
-	case len(q.Identity) > maxIdentity:
+	case len(q.Identity) > maxSPIFFEIDBytes:
 		return detail, secret.Invalid("identity", "longer than a SPIFFE id can be")
 	case q.Identity == "" && q.Path == "":
 		return detail, secret.Invalid("path", "name a path, an identity, or both")
@@ -224,8 +226,8 @@ func aboutSearch(q types.AuditSearchRequest) (string, error) {
 	return detail, invalid
 }
 
-func aboutErrand(what string) func(types.ErrandRequest) (string, error) {
-	return func(q types.ErrandRequest) (string, error) {
+func describeJob(what string) func(types.JobRequest) (string, error) {
+	return func(q types.JobRequest) (string, error) {
 		id, err := types.ParseID(q.ID)
 		if err != nil {
 			return "", err
@@ -234,8 +236,8 @@ func aboutErrand(what string) func(types.ErrandRequest) (string, error) {
 	}
 }
 
-func aboutAdd(q types.AddMemberRequest) (string, error) {
-	detail, invalid := aboutMember(types.MemberRequest{ID: q.ID})
+func describeAddMember(q types.AddMemberRequest) (string, error) {
+	detail, invalid := describeMember(types.MemberRequest{ID: q.ID})
 	switch {
 	case q.ID == "":
 		invalid = secret.Invalid("id", "name the peer")
@@ -245,17 +247,17 @@ func aboutAdd(q types.AddMemberRequest) (string, error) {
 	return detail, invalid
 }
 
-func aboutMember(q types.MemberRequest) (string, error) {
-	if len(q.ID) > maxMemberID {
-		return forced("", q.Force), secret.Invalid("id", "longer than a peer's id can be")
+func describeMember(q types.MemberRequest) (string, error) {
+	if len(q.ID) > maxMemberIDBytes {
+		return appendForced("", q.Force), secret.Invalid("id", "longer than a peer's id can be")
 	}
 	detail := ""
 	if q.ID != "" {
 		detail = "member " + q.ID
 	}
-	return forced(detail, q.Force), nil
+	return appendForced(detail, q.Force), nil
 }
 
-func restoredAt(plan types.RestorePlan) string {
+func describeRestoreIndex(plan types.RestorePlan) string {
 	return fmt.Sprintf(", restored at %d", plan.RestoredAt)
 }

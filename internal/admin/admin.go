@@ -21,51 +21,51 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Custody manages the keys of the cluster. After an error nothing has changed, unless its code is
-// secret.CodeUnknown.
-type Custody interface {
-	// Initialise creates the root key of a new cluster. CodeConflict means that there already is
+// KeyManager manages the keys of the cluster. After an error nothing has changed, unless its code is
+// secret.CodeOutcomeUnknown.
+type KeyManager interface {
+	// Initialize creates the root key of a new cluster. CodeConflict means that there already is
 	// one.
-	Initialise(context.Context, types.InitRequest) error
+	Initialize(context.Context, types.InitRequest) error
 	// RecoveryShares returns all shares of the root key. The caller must wipe them.
 	RecoveryShares(context.Context) ([]seal.RecoveryShare, error)
 	// RecoveryFiles returns all shares of the root key, encrypted to the recipients in turn.
-	RecoveryFiles(context.Context, types.RecoverRequest) (types.RecoverAnswer, error)
-	// RecoveryWritten records that recovery files were written. CodeConflict means that they are of
+	RecoveryFiles(context.Context, types.RecoverRequest) (types.RecoverResponse, error)
+	// MarkRecoveryWritten records that recovery files were written. CodeConflict means that they are of
 	// another share set.
-	RecoveryWritten(context.Context, types.RecoveryWrittenRequest) error
-	// Restore accepts one recovery share. CodeInvalid means that the share is wrong; the shares
+	MarkRecoveryWritten(context.Context, types.RecoveryWrittenRequest) error
+	// SubmitRecoveryShare accepts one recovery share. CodeInvalid means that the share is wrong; the shares
 	// given before still count.
-	Restore(context.Context, types.RestoreRequest) (types.RestoreAnswer, error)
+	SubmitRecoveryShare(context.Context, types.SubmitShareRequest) (types.SubmitShareResponse, error)
 	// SetSealed seals or unseals the cluster or one peer. It does nothing if that is already so.
 	SetSealed(ctx context.Context, sealed bool, q types.SealRequest) error
-	Keys(context.Context) (types.KeysAnswer, error)
+	KeyStatus(context.Context) (types.KeysResponse, error)
 	RotateKeys(context.Context, types.RotateRequest) error
-	PruneKeys(context.Context, types.PruneKeysRequest) (types.PruneKeysAnswer, error)
+	PruneKeys(context.Context, types.PruneKeysRequest) (types.PruneKeysResponse, error)
 	// Rekey replaces the root key of the cluster. It does so only once for each id.
 	Rekey(context.Context, types.RekeyRequest) error
-	CancelRekey(context.Context) (types.CancelAnswer, error)
-	// Keepers describes the Keepers. If prove is true, they prove their shares now; CodeSealed
+	CancelRekey(context.Context) (types.CancelRekeyResponse, error)
+	// ListKeepers describes the ListKeepers. If prove is true, they prove their shares now; CodeSealed
 	// means that this peer cannot verify proofs.
-	Keepers(ctx context.Context, prove bool) (types.KeepersAnswer, error)
+	ListKeepers(ctx context.Context, prove bool) (types.KeepersResponse, error)
 }
 
 // Backup manages the archive. Save and Drill may outlast a request, so each request has an id. If
 // the answer is not Done, the work continues, and the caller asks again with the same id.
 type Backup interface {
-	Save(context.Context, types.ErrandRequest) (types.SnapshotAnswer, error)
-	Drill(context.Context, types.ErrandRequest) (types.DrillAnswer, error)
-	Care(context.Context) (types.SnapshotsAnswer, error)
+	Save(context.Context, types.JobRequest) (types.SnapshotResponse, error)
+	Drill(context.Context, types.JobRequest) (types.DrillResponse, error)
+	Schedule(context.Context) (types.SnapshotsResponse, error)
 	// Export writes the current state as a single-file archive. It calls begin once, when it knows
 	// the size.
 	Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error
 	// Restore plans a restore into the running cluster. With the code of a plan, it carries that
 	// plan out. It calls progress from one goroutine at a time; progress must be quick.
-	Restore(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (types.RestorePlan, error)
+	Restore(ctx context.Context, q types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (types.RestorePlan, error)
 	// RestoreSecrets is Restore for the secrets that q.Only selects. It writes each with put.
 	RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 		put func(ctx context.Context, path string, values secret.Values, expect secret.Version) error,
-		progress func(types.RestoreLine)) (types.RestorePlan, error)
+		progress func(types.RestoreEvent)) (types.RestorePlan, error)
 }
 
 // Members changes the membership of the cluster. CodeConflict means that the cluster refuses the
@@ -80,37 +80,37 @@ type Members interface {
 	Undrain(context.Context, types.MemberRequest) error
 }
 
-// Auditor searches the audit logs of all peers.
-type Auditor interface {
+// AuditSearcher searches the audit logs of all peers.
+type AuditSearcher interface {
 	// Search returns one page, with the paths of secrets if names is true. CodeSealed means that this
 	// peer has no keys to look for a path, or to decrypt one.
-	Search(ctx context.Context, q types.AuditSearchRequest, names bool) (types.AuditSearchAnswer, error)
+	Search(ctx context.Context, q types.AuditSearchRequest, names bool) (types.AuditSearchResponse, error)
 }
 
-// Config has the door and the services of an Admin.
+// Config has the door and the services of an Service.
 type Config struct {
-	Door    *store.Store
-	Custody Custody
-	Backup  Backup
-	Members Members
-	Auditor Auditor
-	Status  func(context.Context) types.Status
-	// LacksLeader, if set, reports whether this peer knows no leader now.
-	LacksLeader func() bool
+	Store         *store.Store
+	KeyManager    KeyManager
+	Backup        Backup
+	Members       Members
+	AuditSearcher AuditSearcher
+	Status        func(context.Context) types.Status
+	// IsLeaderless, if set, reports whether this peer knows no leader now.
+	IsLeaderless func() bool
 }
 
-// Admin carries out the actions of operators. It is safe for concurrent use.
-type Admin struct{ cfg Config }
+// Service carries out the actions of operators. It is safe for concurrent use.
+type Service struct{ cfg Config }
 
-// New returns an Admin.
-func New(cfg Config) *Admin { return &Admin{cfg} }
+// New returns an Service.
+func New(cfg Config) *Service { return &Service{cfg} }
 
 // RecoveryShares returns all shares of the root key unencrypted, as SPIKE's own protocol requires.
 // The caller must wipe them.
-func (a *Admin) RecoveryShares(ctx context.Context, r store.Request) ([]seal.RecoveryShare, error) {
+func (a *Service) RecoveryShares(ctx context.Context, r store.Request) ([]seal.RecoveryShare, error) {
 	var shares []seal.RecoveryShare
-	_, err := operate(ctx, a, r, rule[struct{}]{op: "operator.recover", roles: recoverers}, struct{}{}, func(ctx context.Context, _ struct{}) (_ struct{}, err error) {
-		shares, err = a.cfg.Custody.RecoveryShares(ctx)
+	_, err := runAudited(ctx, a, r, actionSpec[struct{}]{op: "operator.recover", roles: recoveryRoles}, struct{}{}, func(ctx context.Context, _ struct{}) (_ struct{}, err error) {
+		shares, err = a.cfg.KeyManager.RecoveryShares(ctx)
 		return struct{}{}, err
 	})
 	if err != nil { // even if there are shares, they must not be returned without a record
@@ -122,71 +122,71 @@ func (a *Admin) RecoveryShares(ctx context.Context, r store.Request) ([]seal.Rec
 	return shares, nil
 }
 
-// search returns one page of an audit search. A sealed peer shows no names.
-func (a *Admin) search(ctx context.Context, r store.Request, q types.AuditSearchRequest) (
-	types.AuditSearchAnswer, error) {
-	names := !a.cfg.Door.Sealed() && a.cfg.Door.CanListAll(ctx, r.Caller)
-	return a.cfg.Auditor.Search(ctx, q, names)
+// searchAudit returns one page of an audit search. A sealed peer shows no names.
+func (a *Service) searchAudit(ctx context.Context, r store.Request, q types.AuditSearchRequest) (
+	types.AuditSearchResponse, error) {
+	names := !a.cfg.Store.Sealed() && a.cfg.Store.CanListAll(ctx, r.Caller)
+	return a.cfg.AuditSearcher.Search(ctx, q, names)
 }
 
-// Restore accepts one recovery share.
-func (a *Admin) Restore(ctx context.Context, r store.Request, q types.RestoreRequest) (types.RestoreAnswer, error) {
-	return operate(ctx, a, r, restoring, q, a.cfg.Custody.Restore)
+// SubmitRecoveryShare accepts one recovery share.
+func (a *Service) SubmitRecoveryShare(ctx context.Context, r store.Request, q types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+	return runAudited(ctx, a, r, restoreShareSpec, q, a.cfg.KeyManager.SubmitRecoveryShare)
 }
 
 // Export writes the current state as a single-file archive, encrypted like every archive. It
 // records the intent before it sends the first byte.
-func (a *Admin) Export(ctx context.Context, r store.Request, begin func(size int64) (io.Writer, error)) error {
-	return a.cfg.Door.Operate(r, &store.Act{Op: "snapshot.export", Roles: superusers}, func() error { return a.cfg.Backup.Export(ctx, begin) })
+func (a *Service) Export(ctx context.Context, r store.Request, begin func(size int64) (io.Writer, error)) error {
+	return a.cfg.Store.RunAdminOp(r, &store.AdminOp{Op: "snapshot.export", Roles: superuserRoles}, func() error { return a.cfg.Backup.Export(ctx, begin) })
 }
 
-// maxPlanCode bounds the code of a plan; codes are shorter.
-const maxPlanCode = 80
+// maxPlanCodeBytes bounds the code of a plan; codes are shorter.
+const maxPlanCodeBytes = 80
 
 // RestoreArchive plans a restore of the archive into the running cluster. With the code of a plan,
 // it carries that plan out.
-func (a *Admin) RestoreArchive(ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreLine)) (plan types.RestorePlan, err error) {
+func (a *Service) RestoreArchive(ctx context.Context, r store.Request, q types.RestoreArchiveRequest, progress func(types.RestoreEvent)) (plan types.RestorePlan, err error) {
 	restore, object := a.cfg.Backup.Restore, ""
 	if q.Only != nil {
-		restore, object = a.secretsRestorer(r), cmp.Or(q.Only.Path, q.Only.Prefix)
+		restore, object = a.newSecretsRestoreFunc(r), cmp.Or(q.Only.Path, q.Only.Prefix)
 	}
 	if q.Confirm == "" {
 		// The plan has names of secrets and policies, so its roles must be ones that may list both.
-		if err := a.cfg.Door.Ask(r, store.Act{Op: "snapshot.plan", Roles: superusers, Object: object}); err != nil {
+		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: "snapshot.plan", Roles: superuserRoles, Object: object}); err != nil {
 			return plan, err
 		}
 		return restore(ctx, q, progress)
 	}
-	act := store.Act{Op: "snapshot.restore", Roles: superusers, Object: object, Detail: "plan " + q.Confirm}
-	if len(q.Confirm) > maxPlanCode {
+	act := store.AdminOp{Op: "snapshot.restore", Roles: superuserRoles, Object: object, Detail: "plan " + q.Confirm}
+	if len(q.Confirm) > maxPlanCodeBytes {
 		act.Detail = "plan that cannot be"
 	}
-	err = a.cfg.Door.Operate(r, &act, func() error {
-		if len(q.Confirm) > maxPlanCode {
+	err = a.cfg.Store.RunAdminOp(r, &act, func() error {
+		if len(q.Confirm) > maxPlanCodeBytes {
 			return secret.Invalid("confirm", "this is no code of a plan")
 		}
 		plan, err = restore(ctx, q, progress)
 		if err == nil {
-			act.Detail += restoredAt(plan)
+			act.Detail += describeRestoreIndex(plan)
 		}
 		return err
 	})
 	return plan, err
 }
 
-type restorer = func(context.Context, types.RestoreArchiveRequest,
-	func(types.RestoreLine)) (types.RestorePlan, error)
+type restoreFunc = func(context.Context, types.RestoreArchiveRequest,
+	func(types.RestoreEvent)) (types.RestorePlan, error)
 
-// secretsRestorer returns a restore of selected secrets. Each secret is an ordinary write of the caller
+// newSecretsRestoreFunc returns a restore of selected secrets. Each secret is an ordinary write of the caller
 // of r, with its own write id and its own records in the audit log.
-func (a *Admin) secretsRestorer(r store.Request) restorer {
-	r.Write, r.Seen = store.WriteID{}, nil
+func (a *Service) newSecretsRestoreFunc(r store.Request) restoreFunc {
+	r.WriteID, r.ResponseIndex = store.WriteID{}, nil
 	put := func(ctx context.Context, path string, values secret.Values, expect secret.Version) error {
-		_, err := a.cfg.Door.PutSecret(ctx, r, path, values, &expect)
+		_, err := a.cfg.Store.PutSecret(ctx, r, path, values, &expect)
 		return err
 	}
 	return func(ctx context.Context, q types.RestoreArchiveRequest,
-		tell func(types.RestoreLine)) (types.RestorePlan, error) {
+		tell func(types.RestoreEvent)) (types.RestorePlan, error) {
 		return a.cfg.Backup.RestoreSecrets(ctx, q, put, tell)
 	}
 }

@@ -29,32 +29,32 @@ import (
 
 var ctx = context.Background()
 
-// world is an Admin with the real door and fake services, which record their calls.
-type world struct {
-	*admin.Admin
-	log   records
+// fixture is an Service with the real door and fake services, which record their calls.
+type fixture struct {
+	*admin.Service
+	log   fakeAuditLog
 	mu    sync.Mutex // guards asked
 	asked []string
 
 	shares []seal.RecoveryShare // shares that RecoveryShares returned
 }
 
-func newWorld() *world {
-	w := new(world)
-	door := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, Recorder: &w.log, Logger: slog.New(slog.DiscardHandler)})
-	w.Admin = admin.New(admin.Config{Door: door, Custody: custody{w}, Backup: backup{w}, Members: members{w}, Auditor: auditor{w},
-		Status: func(context.Context) types.Status { w.ask("status"); return types.Status{Leader: "nexus-1"} }})
+func newFixture() *fixture {
+	w := new(fixture)
+	door := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, AuditLog: &w.log, Logger: slog.New(slog.DiscardHandler)})
+	w.Service = admin.New(admin.Config{Store: door, KeyManager: fakeKeyManager{w}, Backup: fakeBackup{w}, Members: fakeMembers{w}, AuditSearcher: fakeAuditSearcher{w},
+		Status: func(context.Context) types.Status { w.recordCall("status"); return types.Status{Leader: "nexus-1"} }})
 	return w
 }
 
-func (w *world) ask(format string, args ...any) {
+func (w *fixture) recordCall(format string, args ...any) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.asked = append(w.asked, fmt.Sprintf(format, args...))
 }
 
-// was returns the calls of the services since the previous call of was.
-func (w *world) was() []string {
+// takeCalls returns the calls of the services since the previous call of was.
+func (w *fixture) takeCalls() []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	asked := w.asked
@@ -63,10 +63,10 @@ func (w *world) was() []string {
 }
 
 // do calls the action of a route, with a request encoded as a client does it.
-func (w *world) do(role secret.Role, route string, request any) (any, error) {
+func (w *fixture) do(role secret.Role, route string, request any) (any, error) {
 	for _, a := range w.Actions() {
 		if a.Route == route {
-			return a.Answer(ctx, as(role), func(q any) error {
+			return a.Handle(ctx, requestAs(role), func(q any) error {
 				body, err := json.Marshal(request)
 				if err != nil {
 					return err
@@ -78,21 +78,21 @@ func (w *world) do(role secret.Role, route string, request any) (any, error) {
 	return nil, errors.New("there is no such action")
 }
 
-// as returns a request of a new identity, so that each denial has a record of its own.
-func as(role secret.Role) store.Request {
+// requestAs returns a request of a new identity, so that each denial has a record of its own.
+func requestAs(role secret.Role) store.Request {
 	return store.Request{Caller: secret.Caller{ID: fmt.Sprintf("spiffe://example.org/caller/%d", callers.Add(1)), Role: role}}
 }
 
 var callers atomic.Int64
 
-// records is an audit log in memory.
-type records struct {
+// fakeAuditLog is an audit log in memory.
+type fakeAuditLog struct {
 	mu   sync.Mutex // guards the rest
 	list []audit.Record
 	fail func(audit.Record) error
 }
 
-func (l *records) Append(r audit.Record, durable bool) error {
+func (l *fakeAuditLog) Append(r audit.Record, durable bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.fail != nil {
@@ -108,7 +108,7 @@ func (l *records) Append(r audit.Record, durable bool) error {
 }
 
 // take returns the records since the previous call, as "op phase decision result (detail)".
-func (l *records) take() (lines []string) {
+func (l *fakeAuditLog) take() (lines []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, r := range l.list {
@@ -122,88 +122,88 @@ func (l *records) take() (lines []string) {
 	return lines
 }
 
-type custody struct{ w *world }
+type fakeKeyManager struct{ w *fixture }
 
-func (c custody) Initialise(_ context.Context, q types.InitRequest) error {
-	c.w.ask("initialise %+v", q)
+func (c fakeKeyManager) Initialize(_ context.Context, q types.InitRequest) error {
+	c.w.recordCall("initialise %+v", q)
 	return nil
 }
 
-func (c custody) RecoveryShares(context.Context) ([]seal.RecoveryShare, error) {
-	c.w.ask("shares")
+func (c fakeKeyManager) RecoveryShares(context.Context) ([]seal.RecoveryShare, error) {
+	c.w.recordCall("shares")
 	c.w.shares = []seal.RecoveryShare{{Index: 1, Bytes: [32]byte{7}}}
 	return c.w.shares, nil
 }
 
-func (c custody) RecoveryFiles(_ context.Context, q types.RecoverRequest) (types.RecoverAnswer, error) {
-	c.w.ask("files %d", len(q.Recipients))
-	return types.RecoverAnswer{Files: []types.RecoveryFile{{Share: 1}}}, nil
+func (c fakeKeyManager) RecoveryFiles(_ context.Context, q types.RecoverRequest) (types.RecoverResponse, error) {
+	c.w.recordCall("files %d", len(q.Recipients))
+	return types.RecoverResponse{Files: []types.RecoveryFile{{Share: 1}}}, nil
 }
 
-func (c custody) RecoveryWritten(_ context.Context, q types.RecoveryWrittenRequest) error {
-	c.w.ask("written %s", q.ShareSet)
+func (c fakeKeyManager) MarkRecoveryWritten(_ context.Context, q types.RecoveryWrittenRequest) error {
+	c.w.recordCall("written %s", q.ShareSet)
 	return nil
 }
 
-func (c custody) Restore(_ context.Context, q types.RestoreRequest) (types.RestoreAnswer, error) {
-	c.w.ask("share %d", q.Index)
-	return types.RestoreAnswer{Collected: 1}, nil
+func (c fakeKeyManager) SubmitRecoveryShare(_ context.Context, q types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+	c.w.recordCall("share %d", q.Index)
+	return types.SubmitShareResponse{Collected: 1}, nil
 }
 
-func (c custody) SetSealed(_ context.Context, sealed bool, q types.SealRequest) error {
-	c.w.ask("sealed %t %+v", sealed, q)
+func (c fakeKeyManager) SetSealed(_ context.Context, sealed bool, q types.SealRequest) error {
+	c.w.recordCall("sealed %t %+v", sealed, q)
 	return nil
 }
 
-func (c custody) Keys(context.Context) (types.KeysAnswer, error) {
-	c.w.ask("keys")
-	return types.KeysAnswer{}, nil
+func (c fakeKeyManager) KeyStatus(context.Context) (types.KeysResponse, error) {
+	c.w.recordCall("keys")
+	return types.KeysResponse{}, nil
 }
 
-func (c custody) RotateKeys(_ context.Context, q types.RotateRequest) error {
-	c.w.ask("rotate %v", q.Purposes)
+func (c fakeKeyManager) RotateKeys(_ context.Context, q types.RotateRequest) error {
+	c.w.recordCall("rotate %v", q.Purposes)
 	return nil
 }
 
-func (c custody) PruneKeys(context.Context, types.PruneKeysRequest) (types.PruneKeysAnswer, error) {
-	c.w.ask("prune")
-	return types.PruneKeysAnswer{Pruned: 1}, nil
+func (c fakeKeyManager) PruneKeys(context.Context, types.PruneKeysRequest) (types.PruneKeysResponse, error) {
+	c.w.recordCall("prune")
+	return types.PruneKeysResponse{Pruned: 1}, nil
 }
 
-func (c custody) Rekey(_ context.Context, q types.RekeyRequest) error {
-	c.w.ask("rekey %d", q.Shares)
+func (c fakeKeyManager) Rekey(_ context.Context, q types.RekeyRequest) error {
+	c.w.recordCall("rekey %d", q.Shares)
 	return nil
 }
 
-func (c custody) CancelRekey(context.Context) (types.CancelAnswer, error) {
-	c.w.ask("cancel")
-	return types.CancelAnswer{ShareSet: "a set"}, nil
+func (c fakeKeyManager) CancelRekey(context.Context) (types.CancelRekeyResponse, error) {
+	c.w.recordCall("cancel")
+	return types.CancelRekeyResponse{ShareSet: "a set"}, nil
 }
 
-func (c custody) Keepers(_ context.Context, prove bool) (types.KeepersAnswer, error) {
-	c.w.ask("keepers %t", prove)
-	return types.KeepersAnswer{}, nil
+func (c fakeKeyManager) ListKeepers(_ context.Context, prove bool) (types.KeepersResponse, error) {
+	c.w.recordCall("keepers %t", prove)
+	return types.KeepersResponse{}, nil
 }
 
-type backup struct{ w *world }
+type fakeBackup struct{ w *fixture }
 
-func (b backup) Save(context.Context, types.ErrandRequest) (types.SnapshotAnswer, error) {
-	b.w.ask("save")
-	return types.SnapshotAnswer{Done: true}, nil
+func (b fakeBackup) Save(context.Context, types.JobRequest) (types.SnapshotResponse, error) {
+	b.w.recordCall("save")
+	return types.SnapshotResponse{Done: true}, nil
 }
 
-func (b backup) Drill(context.Context, types.ErrandRequest) (types.DrillAnswer, error) {
-	b.w.ask("drill")
-	return types.DrillAnswer{Done: true}, nil
+func (b fakeBackup) Drill(context.Context, types.JobRequest) (types.DrillResponse, error) {
+	b.w.recordCall("drill")
+	return types.DrillResponse{Done: true}, nil
 }
 
-func (b backup) Care(context.Context) (types.SnapshotsAnswer, error) {
-	b.w.ask("care")
-	return types.SnapshotsAnswer{}, nil
+func (b fakeBackup) Schedule(context.Context) (types.SnapshotsResponse, error) {
+	b.w.recordCall("care")
+	return types.SnapshotsResponse{}, nil
 }
 
-func (b backup) Export(_ context.Context, begin func(int64) (io.Writer, error)) error {
-	b.w.ask("export")
+func (b fakeBackup) Export(_ context.Context, begin func(int64) (io.Writer, error)) error {
+	b.w.recordCall("export")
 	w, err := begin(5)
 	if err == nil {
 		_, err = io.WriteString(w, "a tar")
@@ -211,51 +211,53 @@ func (b backup) Export(_ context.Context, begin func(int64) (io.Writer, error)) 
 	return err
 }
 
-func (b backup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
+func (b fakeBackup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest,
 	_ func(context.Context, string, secret.Values, secret.Version) error,
-	progress func(types.RestoreLine)) (types.RestorePlan, error) {
+	progress func(types.RestoreEvent)) (types.RestorePlan, error) {
 	return b.Restore(ctx, q, progress)
 }
 
-func (b backup) Restore(_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreLine)) (types.RestorePlan, error) {
-	b.w.ask("restore %q", q.Confirm)
+func (b fakeBackup) Restore(_ context.Context, q types.RestoreArchiveRequest, _ func(types.RestoreEvent)) (types.RestorePlan, error) {
+	b.w.recordCall("restore %q", q.Confirm)
 	return types.RestorePlan{RestoredAt: 9}, nil
 }
 
-type members struct{ w *world }
+type fakeMembers struct{ w *fixture }
 
-func (m members) Add(_ context.Context, q types.AddMemberRequest) error {
-	m.w.ask("add %s at %s", q.ID, q.Address)
+func (m fakeMembers) Add(_ context.Context, q types.AddMemberRequest) error {
+	m.w.recordCall("add %s at %s", q.ID, q.Address)
 	return nil
 }
 
-func (m members) change(what string, q types.MemberRequest) error {
-	m.w.ask("%s %s", what, q.ID)
+func (m fakeMembers) change(what string, q types.MemberRequest) error {
+	m.w.recordCall("%s %s", what, q.ID)
 	return nil
 }
 
-func (m members) Promote(_ context.Context, q types.MemberRequest) error {
+func (m fakeMembers) Promote(_ context.Context, q types.MemberRequest) error {
 	return m.change("promote", q)
 }
-func (m members) Demote(_ context.Context, q types.MemberRequest) error {
+func (m fakeMembers) Demote(_ context.Context, q types.MemberRequest) error {
 	return m.change("demote", q)
 }
-func (m members) Remove(_ context.Context, q types.MemberRequest) error {
+func (m fakeMembers) Remove(_ context.Context, q types.MemberRequest) error {
 	return m.change("remove", q)
 }
-func (m members) Transfer(_ context.Context, q types.MemberRequest) error {
+func (m fakeMembers) Transfer(_ context.Context, q types.MemberRequest) error {
 	return m.change("transfer", q)
 }
-func (m members) Drain(_ context.Context, q types.MemberRequest) error { return m.change("drain", q) }
-func (m members) Undrain(_ context.Context, q types.MemberRequest) error {
+func (m fakeMembers) Drain(_ context.Context, q types.MemberRequest) error {
+	return m.change("drain", q)
+}
+func (m fakeMembers) Undrain(_ context.Context, q types.MemberRequest) error {
 	return m.change("undrain", q)
 }
 
-type auditor struct{ w *world }
+type fakeAuditSearcher struct{ w *fixture }
 
-func (a auditor) Search(_ context.Context, q types.AuditSearchRequest, _ bool) (types.AuditSearchAnswer, error) {
-	a.w.ask("search %s", q.Path)
-	return types.AuditSearchAnswer{}, nil
+func (a fakeAuditSearcher) Search(_ context.Context, q types.AuditSearchRequest, _ bool) (types.AuditSearchResponse, error) {
+	a.w.recordCall("search %s", q.Path)
+	return types.AuditSearchResponse{}, nil
 }
 
 var (
@@ -276,26 +278,26 @@ var cases = []struct {
 	about   string
 }{
 	{types.RouteStatus, nil, []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleBootstrap, secret.RoleAuditor}, "status", "cluster.status", "?"},
-	{types.RouteKeys, nil, readers, "keys", "key.status", "?"},
-	{types.RouteKeepers, nil, readers, "keepers false", "keeper.list", "?"},
-	{types.RouteKeepersVerify, struct{}{}, readers, "keepers true", "keeper.verify", "?"},
+	{types.RouteKeys, nil, readerRoles, "keys", "key.status", "?"},
+	{types.RouteKeepers, nil, readerRoles, "keepers false", "keeper.list", "?"},
+	{types.RouteKeepersVerify, struct{}{}, readerRoles, "keepers true", "keeper.verify", "?"},
 	{types.RouteAuditSearch, types.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past}, []secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
 		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339)},
-	{types.RouteSnapshots, nil, readers, "care", "snapshot.schedule", "?"},
+	{types.RouteSnapshots, nil, readerRoles, "care", "snapshot.schedule", "?"},
 	{types.RouteInit, types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
 		"initialise {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
 	{types.RouteRecover, types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
 		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one holder allowed"},
 	{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: id}, []secret.Role{secret.RoleRecover}, "written " + id, "operator.recover.written", "share set " + id},
-	{types.RouteRestore, types.RestoreRequest{Index: 2, Share: make([]byte, 32)}, []secret.Role{secret.RoleRestore}, "share 2", "operator.restore", ""},
+	{types.RouteRestore, types.SubmitShareRequest{Index: 2, Share: make([]byte, 32)}, []secret.Role{secret.RoleRestore}, "share 2", "operator.restore", ""},
 	{types.RouteSeal, types.SealRequest{Peer: "n1", Force: true}, superuser, "sealed true {Peer:n1 Force:true}", "operator.seal", "peer n1, forced"},
 	{types.RouteUnseal, types.SealRequest{}, superuser, "sealed false {Peer: Force:false}", "operator.unseal", ""},
 	{types.RouteKeyRotate, types.RotateRequest{Purposes: []string{"data", "archive"}}, superuser, "rotate [data archive]", "key.rotate", "data archive"},
 	{types.RouteKeyPrune, types.PruneKeysRequest{Before: past}, superuser, "prune", "key.prune", "archived before " + past.Format(time.RFC3339)},
 	{types.RouteKeyRekey, rekey, superuser, "rekey 3", "key.rekey", "shares 3, threshold 2, force, a single share allowed, Keepers k1 k2 k3"},
 	{types.RouteKeyRekeyCancel, struct{}{}, superuser, "cancel", "key.rekey.cancel", ""},
-	{types.RouteSnapshotSave, types.ErrandRequest{ID: id}, superuser, "save", "snapshot.save", "snapshot " + id},
-	{types.RouteSnapshotDrill, types.ErrandRequest{ID: id}, superuser, "drill", "snapshot.drill", "drill " + id},
+	{types.RouteSnapshotSave, types.JobRequest{ID: id}, superuser, "save", "snapshot.save", "snapshot " + id},
+	{types.RouteSnapshotDrill, types.JobRequest{ID: id}, superuser, "drill", "snapshot.drill", "drill " + id},
 	{types.RouteMemberAdd, types.AddMemberRequest{ID: "n4", Address: "host:1"}, superuser, "add n4 at host:1", "cluster.members.add", "member n4"},
 	{types.RouteMemberPromote, member, superuser, "promote n1", "cluster.members.promote", "member n1"},
 	{types.RouteMemberDemote, member, superuser, "demote n1", "cluster.members.demote", "member n1"},
@@ -306,16 +308,16 @@ var cases = []struct {
 }
 
 var (
-	superuser = []secret.Role{secret.RoleSuperuser}
-	readers   = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}
-	roles     = []secret.Role{secret.RoleNone, secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleAuditor, secret.RoleLite, secret.RoleBootstrap, secret.RoleNexus, secret.RoleKeeper}
+	superuser   = []secret.Role{secret.RoleSuperuser}
+	readerRoles = []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}
+	roles       = []secret.Role{secret.RoleNone, secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator, secret.RoleRecover, secret.RoleRestore, secret.RoleAuditor, secret.RoleLite, secret.RoleBootstrap, secret.RoleNexus, secret.RoleKeeper}
 )
 
 // Only the listed roles may ask for an action. It is recorded before its service is called, and
 // afterwards.
 func TestActions(t *testing.T) {
 	t.Parallel()
-	w := newWorld()
+	w := newFixture()
 	if n := len(w.Actions()); n != len(cases) {
 		t.Errorf("there are %d actions, and %d cases", n, len(cases))
 	}
@@ -338,12 +340,12 @@ func TestActions(t *testing.T) {
 				if got := w.log.take(); err != nil || !slices.Equal(got, want) {
 					t.Errorf("%s as %q: %v, %q, want %q", c.route, role, err, got, want)
 				}
-				if asked := w.was(); !slices.Equal(asked, []string{c.hears}) {
+				if asked := w.takeCalls(); !slices.Equal(asked, []string{c.hears}) {
 					t.Errorf("%s: the service heard %q", c.route, asked)
 				}
 				continue
 			}
-			if got := w.log.take(); secret.CodeOf(err) != secret.CodeDenied || !slices.Equal(got, []string{c.op + " decision deny"}) || len(w.was()) > 0 {
+			if got := w.log.take(); secret.CodeOf(err) != secret.CodeDenied || !slices.Equal(got, []string{c.op + " decision deny"}) || len(w.takeCalls()) > 0 {
 				t.Errorf("%s as %q: %v, %q", c.route, role, err, got)
 			}
 		}
@@ -352,15 +354,15 @@ func TestActions(t *testing.T) {
 
 // Nothing is done without a record of the intent. If the record of the outcome fails, the error
 // does not say that the action was refused.
-func TestNothingWithoutRecords(t *testing.T) {
+func TestNoActionRunsWithoutAuditRecord(t *testing.T) {
 	t.Parallel()
 	for _, c := range cases {
-		w := newWorld()
+		w := newFixture()
 		w.log.fail = func(audit.Record) error { return errors.New("no space left on device") }
 		if answer, err := w.do(c.roles[0], c.route, c.request); secret.CodeOf(err) != secret.CodeUnavailable || answer != nil && !reflect.ValueOf(answer).IsZero() {
 			t.Errorf("%s: %v, %v", c.route, answer, err)
 		}
-		if asked := w.was(); len(asked) > 0 {
+		if asked := w.takeCalls(); len(asked) > 0 {
 			t.Errorf("%s was done without a record: %q", c.route, asked)
 		}
 		w.log.fail = func(r audit.Record) error {
@@ -369,24 +371,24 @@ func TestNothingWithoutRecords(t *testing.T) {
 			}
 			return nil
 		}
-		if answer, err := w.do(c.roles[0], c.route, c.request); !strings.HasPrefix(c.about, "?") && (secret.CodeOf(err) != secret.CodeUnknown || !reflect.ValueOf(answer).IsZero()) {
+		if answer, err := w.do(c.roles[0], c.route, c.request); !strings.HasPrefix(c.about, "?") && (secret.CodeOf(err) != secret.CodeOutcomeUnknown || !reflect.ValueOf(answer).IsZero()) {
 			t.Errorf("%s, without a record of its outcome: %v, %v", c.route, answer, err)
 		}
 	}
 }
 
 // If the outcome cannot be recorded, the shares are wiped and not returned.
-func TestSharesWithoutARecord(t *testing.T) {
+func TestSharesAreWithheldIfAuditFails(t *testing.T) {
 	t.Parallel()
-	w := newWorld()
+	w := newFixture()
 	w.log.fail = func(r audit.Record) error {
 		if r.Phase == audit.PhaseOutcome {
 			return errors.New("no space left on device")
 		}
 		return nil
 	}
-	shares, err := w.RecoveryShares(ctx, as(secret.RoleRecover))
-	if secret.CodeOf(err) != secret.CodeUnknown || len(shares) > 0 || len(w.shares) != 1 || w.shares[0].Bytes != [32]byte{} {
+	shares, err := w.RecoveryShares(ctx, requestAs(secret.RoleRecover))
+	if secret.CodeOf(err) != secret.CodeOutcomeUnknown || len(shares) > 0 || len(w.shares) != 1 || w.shares[0].Bytes != [32]byte{} {
 		t.Error(shares, err)
 	}
 }
@@ -402,8 +404,8 @@ func TestInvalidRequests(t *testing.T) {
 		{types.RouteRecover, types.RecoverRequest{}},
 		{types.RouteRecover, types.RecoverRequest{Recipients: many}},
 		{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: long}},
-		{types.RouteRestore, types.RestoreRequest{Share: make([]byte, 31)}},
-		{types.RouteRestore, types.RestoreRequest{Share: make([]byte, 32), Set: []byte(long)}},
+		{types.RouteRestore, types.SubmitShareRequest{Share: make([]byte, 31)}},
+		{types.RouteRestore, types.SubmitShareRequest{Share: make([]byte, 32), Set: []byte(long)}},
 		{types.RouteSeal, types.SealRequest{Peer: long}},
 		{types.RouteKeyRotate, types.RotateRequest{Purposes: []string{long}}},
 		{types.RouteKeyRotate, types.RotateRequest{Purposes: many}},
@@ -411,8 +413,8 @@ func TestInvalidRequests(t *testing.T) {
 		{types.RouteKeyRekey, types.RekeyRequest{ID: long}},
 		{types.RouteKeyRekey, types.RekeyRequest{ID: id, Keepers: many}},
 		{types.RouteKeyRekey, types.RekeyRequest{ID: id, Keepers: []string{long}}},
-		{types.RouteSnapshotSave, types.ErrandRequest{ID: strings.Repeat("0", 32)}},
-		{types.RouteSnapshotDrill, types.ErrandRequest{ID: long}},
+		{types.RouteSnapshotSave, types.JobRequest{ID: strings.Repeat("0", 32)}},
+		{types.RouteSnapshotDrill, types.JobRequest{ID: long}},
 		{types.RouteAuditSearch, types.AuditSearchRequest{}},
 		{types.RouteAuditSearch, types.AuditSearchRequest{Identity: long}},
 		{types.RouteMemberAdd, types.AddMemberRequest{ID: "n4"}},
@@ -421,7 +423,7 @@ func TestInvalidRequests(t *testing.T) {
 		{types.RouteMemberRemove, types.MemberRequest{ID: long}},
 		{types.RouteMemberTransfer, types.MemberRequest{ID: long}},
 	} {
-		w := newWorld()
+		w := newFixture()
 		role := secret.RoleSuperuser
 		if strings.HasPrefix(c.route, types.RouteRecover) {
 			role = secret.RoleRecover
@@ -432,7 +434,7 @@ func TestInvalidRequests(t *testing.T) {
 		if _, err := w.do(role, c.route, c.request); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%s: %v", c.route, err)
 		}
-		if asked := w.was(); len(asked) > 0 {
+		if asked := w.takeCalls(); len(asked) > 0 {
 			t.Errorf("%s reached its service: %q", c.route, asked)
 		}
 		for _, line := range w.log.take() {
@@ -445,9 +447,9 @@ func TestInvalidRequests(t *testing.T) {
 
 // Three actions are not in the table: unencrypted shares, an archive, and a restore. The same rules
 // hold for them.
-func TestOutsideTheTable(t *testing.T) {
+func TestNonJSONActionsAreAuthorizedAndAudited(t *testing.T) {
 	t.Parallel()
-	w := newWorld()
+	w := newFixture()
 	var out bytes.Buffer
 	begin := func(int64) (io.Writer, error) { return &out, nil }
 	for name, c := range map[string]struct {
@@ -457,7 +459,7 @@ func TestOutsideTheTable(t *testing.T) {
 	}{
 		"shares": {secret.RoleRecover, func(r store.Request) error { _, err := w.RecoveryShares(ctx, r); return err }, []string{"operator.recover intent allow", "operator.recover outcome allow ok"}},
 		"share": {secret.RoleRestore, func(r store.Request) error {
-			_, err := w.Restore(ctx, r, types.RestoreRequest{Share: make([]byte, 32)})
+			_, err := w.SubmitRecoveryShare(ctx, r, types.SubmitShareRequest{Share: make([]byte, 32)})
 			return err
 		}, []string{"operator.restore intent allow", "operator.restore outcome allow ok"}},
 		"export": {secret.RoleSuperuser, func(r store.Request) error { return w.Export(ctx, r, begin) }, []string{"snapshot.export intent allow", "snapshot.export outcome allow ok"}},
@@ -471,8 +473,8 @@ func TestOutsideTheTable(t *testing.T) {
 		}, []string{"snapshot.restore intent allow (plan 1-2-ab)", "snapshot.restore outcome allow ok (plan 1-2-ab, restored at 9)"}},
 	} {
 		for _, role := range roles {
-			err := c.do(as(role))
-			got, asked := w.log.take(), w.was()
+			err := c.do(requestAs(role))
+			got, asked := w.log.take(), w.takeCalls()
 			if role == c.role {
 				if err != nil || !slices.Equal(got, c.want) || len(asked) != 1 {
 					t.Errorf("%s: %v, %q, %q", name, err, got, asked)
@@ -486,37 +488,37 @@ func TestOutsideTheTable(t *testing.T) {
 		t.Errorf("the archive went out as %q", out.String())
 	}
 	w.log.fail = func(audit.Record) error { return errors.New("no space left on device") }
-	if err := w.Export(ctx, as(secret.RoleSuperuser), begin); err == nil || out.Len() != 5 {
+	if err := w.Export(ctx, requestAs(secret.RoleSuperuser), begin); err == nil || out.Len() != 5 {
 		t.Error("an archive was given out without a record:", err)
 	}
 	w.log.fail = nil
-	if _, err := w.RestoreArchive(ctx, as(secret.RoleSuperuser), types.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.was()) > 0 {
+	if _, err := w.RestoreArchive(ctx, requestAs(secret.RoleSuperuser), types.RestoreArchiveRequest{Confirm: strings.Repeat("x", 1000)}, nil); secret.CodeOf(err) != secret.CodeInvalid || len(w.takeCalls()) > 0 {
 		t.Error(err)
 	}
 }
 
-// watchful is a Custody that fails as the real one does when its context has ended.
-type watchful struct{ admin.Custody }
+// contextCheckingKeyManager is a KeyManager that fails as the real one does when its context has ended.
+type contextCheckingKeyManager struct{ admin.KeyManager }
 
-func (watchful) RotateKeys(ctx context.Context, _ types.RotateRequest) error {
+func (contextCheckingKeyManager) RotateKeys(ctx context.Context, _ types.RotateRequest) error {
 	if ctx.Err() != nil {
-		return secret.Errorf(secret.CodeUnknown, "no result in time")
+		return secret.Errorf(secret.CodeOutcomeUnknown, "no result in time")
 	}
 	return nil
 }
 
 // A caller cannot keep the outcome of its action out of the log by a short timeout, or by leaving.
-func TestActionsOutlastTheirCallers(t *testing.T) {
+func TestActionsContinueAfterCallerDisconnects(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld()
-		door := store.New(store.Config{Recorder: &w.log})
-		actions := admin.New(admin.Config{Door: door, Custody: watchful{custody{w}}, Backup: backup{w},
-			Members: members{w}}).Actions()
+		w := newFixture()
+		door := store.New(store.Config{AuditLog: &w.log})
+		actions := admin.New(admin.Config{Store: door, KeyManager: contextCheckingKeyManager{fakeKeyManager{w}}, Backup: fakeBackup{w},
+			Members: fakeMembers{w}}).Actions()
 		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == types.RouteKeyRotate })
 		expired, cancel := context.WithTimeout(ctx, 0)
 		defer cancel()
-		_, err := actions[at].Answer(expired, as(secret.RoleSuperuser), func(any) error { return nil })
+		_, err := actions[at].Handle(expired, requestAs(secret.RoleSuperuser), func(any) error { return nil })
 		got := w.log.take()
 		if err != nil || len(got) != 2 || !strings.HasPrefix(got[1], "key.rotate outcome allow ok") {
 			t.Error(got, err)

@@ -15,10 +15,10 @@ import (
 	"time"
 )
 
-// Closed lists the paths of the closed files in dir, oldest first. No Log writes to them any more.
+// ListClosedFiles lists the paths of the closed files in dir, oldest first. No Log writes to them any more.
 // All files before the last non-empty one are closed.
-func Closed(dir string) ([]string, error) {
-	files, err := list(dir)
+func ListClosedFiles(dir string) ([]string, error) {
+	files, err := listFiles(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -36,9 +36,9 @@ func Closed(dir string) ([]string, error) {
 	return nil, nil
 }
 
-// Span returns the numbers of the first and the last record of a closed file. They come from its
+// RecordRange returns the numbers of the first and the last record of a closed file. They come from its
 // name and its last line.
-func Span(path string) (first, last uint64, err error) {
+func RecordRange(path string) (first, last uint64, err error) {
 	unknown := func(why any) (uint64, uint64, error) {
 		return 0, 0, fmt.Errorf("%s: it cannot be told which records are in this file: %v; 'spikectl audit verify DIRECTORY' says more", filepath.Base(path), why)
 	}
@@ -46,7 +46,7 @@ func Span(path string) (first, last uint64, err error) {
 	if first, err = strconv.ParseUint(number, 10, 64); err != nil {
 		return unknown("its name was changed")
 	}
-	tail, err := readTail(path, maxLine+1)
+	tail, err := readTail(path, maxLineBytes+1)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -69,11 +69,11 @@ var (
 	ErrMissing = errors.New("it is not there")
 )
 
-// Part is a copy of a closed file of a peer's log.
-type Part struct {
+// ArchivedFile is a copy of a closed file of a peer's log.
+type ArchivedFile struct {
 	Name        string    // name of the copy, for findings
 	Peer        string    // peer that wrote the log
-	Stored      time.Time // time of the upload, as the store claims it
+	UploadedAt  time.Time // time of the upload, as the store claims it
 	Incarnation uint64    // the copies of one incarnation form one chain
 	First, Last uint64    // numbers of its records, according to the copy's name
 	// Read passes the whole content to read. ErrAltered and ErrMissing become findings. Other
@@ -81,11 +81,11 @@ type Part struct {
 	Read func(read func(io.Reader) error) error
 }
 
-// Archived is the result of VerifyArchived for the copies of one peer's log.
-type Archived struct {
-	Report Report
-	joints map[Anchor]string // points at which files end, with the names of their copies
-	newest map[Anchor]string // these points of the newest incarnation
+// ArchiveResult is the result of VerifyArchived for the copies of one peer's log.
+type ArchiveResult struct {
+	Report         Report
+	fileEnds       map[Anchor]string // points at which files end, with the names of their copies
+	latestFileEnds map[Anchor]string // these points of the newest incarnation
 }
 
 // VerifyArchived checks the copies of a peer's log. Each file must be valid, and the files must
@@ -95,25 +95,25 @@ type Archived struct {
 // The anchor, if not nil, belongs to the given incarnation. It proves that the newest copies are
 // complete only if they contain the anchored record. Otherwise only the log itself can show this
 // (VerifyLocal). The returned error concerns reading.
-func VerifyArchived(peer string, parts []Part, incarnation uint64, anchor *Anchor) (*Archived, error) {
-	a := &Archived{joints: map[Anchor]string{}}
-	parts = slices.SortedFunc(slices.Values(parts), func(x, y Part) int {
+func VerifyArchived(peer string, parts []ArchivedFile, incarnation uint64, anchor *Anchor) (*ArchiveResult, error) {
+	a := &ArchiveResult{fileEnds: map[Anchor]string{}}
+	parts = slices.SortedFunc(slices.Values(parts), func(x, y ArchivedFile) int {
 		return cmp.Or(cmp.Compare(x.Incarnation, y.Incarnation), cmp.Compare(x.First, y.First), cmp.Compare(x.Last, y.Last))
 	})
-	var c *chain
+	var c *chainVerifier
 	for i, p := range parts {
 		if i == 0 || p.Incarnation != parts[i-1].Incarnation {
-			next := &chain{joints: a.joints}
+			next := &chainVerifier{validStarts: a.fileEnds}
 			if c != nil {
 				next.report = c.report
 			}
-			c, a.newest = next, map[Anchor]string{}
+			c, a.latestFileEnds = next, map[Anchor]string{}
 		}
 		var of *Anchor
 		if p.Incarnation == incarnation {
 			of = anchor
 		}
-		if err := a.part(c, peer, p, of); err != nil {
+		if err := a.verifyFile(c, peer, p, of); err != nil {
 			return nil, err
 		}
 	}
@@ -124,8 +124,8 @@ func VerifyArchived(peer string, parts []Part, incarnation uint64, anchor *Ancho
 	return a, nil
 }
 
-func (a *Archived) part(c *chain, peer string, p Part, anchor *Anchor) error {
-	var s *scan
+func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile, anchor *Anchor) error {
+	var s *fileScan
 	err := p.Read(func(r io.Reader) (err error) {
 		s, err = scanLines(p.Name, r, anchor)
 		if err == nil {
@@ -140,23 +140,23 @@ func (a *Archived) part(c *chain, peer string, p Part, anchor *Anchor) error {
 	case errors.Is(err, ErrMissing):
 		return nil // like an object that is not listed: the next file shows the gap
 	case errors.Is(err, ErrAltered):
-		bad(Altered, fmt.Sprintf("records %d to %d cannot be read: %v", p.First, p.Last, err))
-		c.unread(p.Last)
+		bad(FindingAltered, fmt.Sprintf("records %d to %d cannot be read: %v", p.First, p.Last, err))
+		c.skipUnreadable(p.Last)
 		return nil
 	case err != nil:
 		return err
 	}
-	if s.records > 0 && len(s.findings) == 0 && (s.first.Seq != p.First || s.last.Count != p.Last) || s.torn {
-		bad(Altered, fmt.Sprintf("it has records %d to %d, whole, and not those of its name: it was altered before it was archived", s.first.Seq, s.last.Count))
+	if s.records > 0 && len(s.findings) == 0 && (s.first.Seq != p.First || s.last.Count != p.Last) || s.isTorn {
+		bad(FindingAltered, fmt.Sprintf("it has records %d to %d, whole, and not those of its name: it was altered before it was archived", s.first.Seq, s.last.Count))
 	}
 	if s.records > 0 && s.peer != peer {
-		bad(Foreign, fmt.Sprintf("its records are of the peer %q", s.peer))
+		bad(FindingForeign, fmt.Sprintf("its records are of the peer %q", s.peer))
 	}
-	if s.anchor == other {
-		bad(Altered, fmt.Sprintf("record %d is not the one that the cluster saw: the log was exchanged or rewritten", anchor.Count))
+	if s.anchor == anchorMismatch {
+		bad(FindingAltered, fmt.Sprintf("record %d is not the one that the cluster saw: the log was exchanged or rewritten", anchor.Count))
 	}
-	c.add(p.Name, s)
-	a.joints[s.last], a.newest[s.last] = p.Name, p.Name
+	c.addFile(p.Name, s)
+	a.fileEnds[s.last], a.latestFileEnds[s.last] = p.Name, p.Name
 	return nil
 }
 
@@ -166,16 +166,16 @@ func (a *Archived) part(c *chain, peer string, p Part, anchor *Anchor) error {
 //
 // current reports whether the newest copies are of the cluster's current incarnation. If they are
 // older, the peer may have begun a new log, which need not contain the copied records.
-func (a *Archived) VerifyLocal(dir string, anchor *Anchor, current bool) (Report, error) {
-	v, err := verifyDir(dir, anchor, a.joints)
+func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (Report, error) {
+	v, err := verifyDir(dir, anchor, a.fileEnds)
 	if err != nil || !current {
 		return v.report, err
 	}
 	var lost Anchor // first copied point that is missing in the log
 	reaches := uint64(0)
-	for at := range a.newest {
+	for at := range a.latestFileEnds {
 		reaches = max(reaches, at.Count)
-		if at.Count >= v.first && !v.ends[at] && (lost.Count == 0 || at.Count < lost.Count) {
+		if at.Count >= v.firstSeq && !v.fileEnds[at] && (lost.Count == 0 || at.Count < lost.Count) {
 			lost = at
 		}
 	}
@@ -184,9 +184,9 @@ func (a *Archived) VerifyLocal(dir string, anchor *Anchor, current bool) (Report
 	}
 	switch {
 	case lost.Count > v.report.Count:
-		bad(Missing, fmt.Sprintf("the log ends at record %d, and the archive has its records to %d: its tail was cut", v.report.Count, reaches))
+		bad(FindingMissing, fmt.Sprintf("the log ends at record %d, and the archive has its records to %d: its tail was cut", v.report.Count, reaches))
 	case lost.Count > 0:
-		bad(Altered, fmt.Sprintf("the records to %d are not those that the archive has in %s: the log was cut, exchanged or rewritten", lost.Count, a.newest[lost]))
+		bad(FindingAltered, fmt.Sprintf("the records to %d are not those that the archive has in %s: the log was cut, exchanged or rewritten", lost.Count, a.latestFileEnds[lost]))
 	}
 	return v.report, nil
 }

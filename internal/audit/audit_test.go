@@ -14,9 +14,9 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
-func open(t *testing.T, dir string, fileBytes int64) *audit.Log {
+func openLog(t *testing.T, dir string, fileBytes int64) *audit.Log {
 	t.Helper()
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", FileBytes: fileBytes})
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: fileBytes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -24,16 +24,16 @@ func open(t *testing.T, dir string, fileBytes int64) *audit.Log {
 	return log
 }
 
-func fill(t *testing.T, log *audit.Log, n int) {
+func appendRecords(t *testing.T, log *audit.Log, n int) {
 	t.Helper()
 	for i := range n {
-		if err := log.Append(audit.Record{Op: "secret.get", Request: fmt.Sprint(i), Decision: audit.Allow}, i%7 == 0); err != nil {
+		if err := log.Append(audit.Record{Op: "secret.get", RequestID: fmt.Sprint(i), Decision: audit.DecisionAllow}, i%7 == 0); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-func anchored(t *testing.T, log *audit.Log) audit.Anchor {
+func takeAnchor(t *testing.T, log *audit.Log) audit.Anchor {
 	t.Helper()
 	anchor, err := log.Anchor()
 	if err != nil {
@@ -51,7 +51,7 @@ func verify(t *testing.T, dir string, anchor *audit.Anchor) audit.Report {
 	return report
 }
 
-func files(t *testing.T, dir string) []string {
+func logFiles(t *testing.T, dir string) []string {
 	t.Helper()
 	list, err := filepath.Glob(filepath.Join(dir, "*.jsonl"))
 	if err != nil || len(list) == 0 {
@@ -60,7 +60,7 @@ func files(t *testing.T, dir string) []string {
 	return list
 }
 
-func edit(t *testing.T, path string, change func([]byte) []byte) {
+func editFile(t *testing.T, path string, change func([]byte) []byte) {
 	t.Helper()
 	b, err := os.ReadFile(path)
 	if err != nil {
@@ -87,7 +87,7 @@ func TestRecordOfMaximumSize(t *testing.T) {
 	if err := log.Close(); err != nil || length == 63<<10 {
 		t.Fatalf("the longest detail has %d bytes: %v", length, err)
 	}
-	anchor := anchored(t, open(t, dir, 0))
+	anchor := takeAnchor(t, openLog(t, dir, 0))
 	if report := verify(t, dir, &anchor); len(report.Findings) != 0 {
 		t.Errorf("%+v", report)
 	}
@@ -97,8 +97,8 @@ func TestChainAcrossFilesAndRestarts(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	for range 3 {
-		log := open(t, dir, 2000)
-		fill(t, log, 20)
+		log := openLog(t, dir, 2000)
+		appendRecords(t, log, 20)
 		if err := log.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -106,8 +106,8 @@ func TestChainAcrossFilesAndRestarts(t *testing.T) {
 			t.Fatal("a closed log took a record")
 		}
 	}
-	log := open(t, dir, 2000)
-	anchor := anchored(t, log)
+	log := openLog(t, dir, 2000)
+	anchor := takeAnchor(t, log)
 	report := verify(t, dir, &anchor)
 	if len(report.Findings) != 0 || !report.Anchored || report.Count != anchor.Count || report.Files < 5 || report.Records != report.Count {
 		t.Fatalf("%+v", report)
@@ -118,24 +118,24 @@ func TestChainAcrossFilesAndRestarts(t *testing.T) {
 }
 
 // Invariant 8: Verify finds an edit, a cut tail and a replaced file.
-func TestVerifyFinds(t *testing.T) {
+func TestVerifyDetectsTampering(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		damage func(t *testing.T, dir string, list []string)
 		want   string
 	}{
 		"edit": {func(t *testing.T, _ string, list []string) {
-			edit(t, list[1], func(b []byte) []byte { return bytes.Replace(b, []byte(`"allow"`), []byte(`"deny"`), 1) })
+			editFile(t, list[1], func(b []byte) []byte { return bytes.Replace(b, []byte(`"allow"`), []byte(`"deny"`), 1) })
 		}, "edited"},
 		"line removed": {func(t *testing.T, _ string, list []string) {
-			edit(t, list[1], func(b []byte) []byte {
+			editFile(t, list[1], func(b []byte) []byte {
 				lines := bytes.SplitAfter(b, []byte("\n"))
 				return bytes.Join(append(lines[:2:2], lines[3:]...), nil)
 			})
 		}, "missing"},
 		"tail cut": {func(t *testing.T, _ string, list []string) {
 			last := list[len(list)-1]
-			edit(t, last, func(b []byte) []byte {
+			editFile(t, last, func(b []byte) []byte {
 				return b[:bytes.LastIndexByte(b[:len(b)-1], '\n')+1]
 			})
 		}, "tail was cut"},
@@ -150,7 +150,7 @@ func TestVerifyFinds(t *testing.T) {
 			}
 		}, "are missing"},
 		"middle cut": {func(t *testing.T, _ string, list []string) {
-			edit(t, list[1], func(b []byte) []byte {
+			editFile(t, list[1], func(b []byte) []byte {
 				return b[:bytes.LastIndexByte(b[:len(b)-1], '\n')+1]
 			})
 		}, "does not continue"},
@@ -166,22 +166,22 @@ func TestVerifyFinds(t *testing.T) {
 			for _, f := range list {
 				os.Remove(f)
 			}
-			log := open(t, dir, 2000)
-			fill(t, log, 500)
+			log := openLog(t, dir, 2000)
+			appendRecords(t, log, 500)
 			log.Close()
 		}, "exchanged or rewritten"},
 		"garbage": {func(t *testing.T, _ string, list []string) {
-			edit(t, list[1], func(b []byte) []byte { b[len(b)/2] ^= 0xff; return b })
+			editFile(t, list[1], func(b []byte) []byte { b[len(b)/2] ^= 0xff; return b })
 		}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			log := open(t, dir, 2000)
-			fill(t, log, 60)
-			anchor := anchored(t, log)
+			log := openLog(t, dir, 2000)
+			appendRecords(t, log, 60)
+			anchor := takeAnchor(t, log)
 			log.Close()
-			c.damage(t, dir, files(t, dir))
+			c.damage(t, dir, logFiles(t, dir))
 			report := verify(t, dir, &anchor)
 			var all []string
 			for _, f := range report.Findings {
@@ -198,12 +198,12 @@ func TestTornLastLineIsCutOff(t *testing.T) {
 	t.Parallel()
 	for name, tail := range map[string]string{"half a record": `{"seq":99,"ti`, "zeros": "\x00\x00\x00\n", "zeros without end": "\x00\x00"} {
 		dir := t.TempDir()
-		log := open(t, dir, 0)
-		fill(t, log, 5)
+		log := openLog(t, dir, 0)
+		appendRecords(t, log, 5)
 		log.Close()
-		edit(t, files(t, dir)[0], func(b []byte) []byte { return append(b, tail...) })
-		log = open(t, dir, 0)
-		fill(t, log, 5)
+		editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return append(b, tail...) })
+		log = openLog(t, dir, 0)
+		appendRecords(t, log, 5)
 		log.Close()
 		if report := verify(t, dir, nil); len(report.Findings) != 0 || report.Records != 11 {
 			t.Errorf("%s: %+v", name, report)
@@ -216,25 +216,25 @@ func TestHoleInTheTail(t *testing.T) {
 	t.Parallel()
 	for _, lost := range []int{4096, 128 << 10} { // lost bytes
 		dir := t.TempDir()
-		log := open(t, dir, 0)
-		fill(t, log, 5)
-		anchor := anchored(t, log) // everything up to here is durable
+		log := openLog(t, dir, 0)
+		appendRecords(t, log, 5)
+		anchor := takeAnchor(t, log) // everything up to here is durable
 		for log.Count() < 2000 {
-			fill(t, log, 100)
+			appendRecords(t, log, 100)
 		}
 		log.Close()
 		var rest []byte
-		edit(t, files(t, dir)[0], func(b []byte) []byte {
+		editFile(t, logFiles(t, dir)[0], func(b []byte) []byte {
 			clear(b[8192 : 8192+lost])
 			rest = b[bytes.LastIndexByte(b[:8192], '\n')+1:]
 			return b
 		})
-		log = open(t, dir, 0)
+		log = openLog(t, dir, 0)
 		kept := log.Count()
 		if kept <= anchor.Count || kept >= 1000 {
 			t.Errorf("of 2000 records there are %d", kept)
 		}
-		fill(t, log, 5)
+		appendRecords(t, log, 5)
 		if ok, err := log.Reconcile(anchor); err != nil || !ok {
 			t.Errorf("what was durable is said to be lost: %v", err)
 		}
@@ -257,11 +257,11 @@ func TestHoleInTheTail(t *testing.T) {
 func TestAnchorBehindAHoleDoesNotCount(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 0)
-	fill(t, log, 5)
-	anchor := anchored(t, log)
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 5)
+	anchor := takeAnchor(t, log)
 	log.Close()
-	edit(t, files(t, dir)[0], func(b []byte) []byte {
+	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte {
 		lines := bytes.SplitAfter(b, []byte("\n"))
 		real := lines[anchor.Count-1]
 		forged := bytes.Join(lines[:anchor.Count-2], nil) // without one record
@@ -270,7 +270,7 @@ func TestAnchorBehindAHoleDoesNotCount(t *testing.T) {
 	if report := verify(t, dir, &anchor); report.Anchored || len(report.Findings) == 0 {
 		t.Errorf("a log without record %d passes: %+v", anchor.Count-1, report)
 	}
-	log = open(t, dir, 0)
+	log = openLog(t, dir, 0)
 	defer log.Close()
 	if ok, err := log.Reconcile(anchor); err != nil || ok {
 		t.Errorf("the peer goes on as if nothing were missing: %v", err)
@@ -282,12 +282,12 @@ func TestAnchorBehindAHoleDoesNotCount(t *testing.T) {
 func TestAnchorBehindAGapDoesNotCount(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 2000)
-	fill(t, log, 60)
-	anchor := anchored(t, log)
+	log := openLog(t, dir, 2000)
+	appendRecords(t, log, 60)
+	anchor := takeAnchor(t, log)
 	log.Close()
-	list := files(t, dir)
-	edit(t, list[len(list)-1], func(b []byte) []byte {
+	list := logFiles(t, dir)
+	editFile(t, list[len(list)-1], func(b []byte) []byte {
 		lines := bytes.SplitAfter(b, []byte("\n"))
 		return bytes.Join(append(lines[:1:1], lines[2:]...), nil)
 	})
@@ -299,30 +299,30 @@ func TestAnchorBehindAGapDoesNotCount(t *testing.T) {
 	if report := verify(t, dir, &anchor); report.Anchored || len(report.Findings) == 0 {
 		t.Errorf("a log without a record passes: %+v", report)
 	}
-	log = open(t, dir, 2000)
+	log = openLog(t, dir, 2000)
 	if ok, err := log.Reconcile(anchor); err != nil || ok {
 		t.Errorf("the peer goes on as if nothing were missing: %v", err)
 	}
 }
 
 // A break that the log itself records must not hide what is cut before it later.
-func TestCutBeforeABreak(t *testing.T) {
+func TestTruncationBeforeChainBreakIsDetected(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 0)
-	fill(t, log, 10)
-	anchor := anchored(t, log)
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 10)
+	anchor := takeAnchor(t, log)
 	anchor.Count, anchor.Head[0] = anchor.Count+5, anchor.Head[0]+1 // of records that are gone
 	if ok, err := log.Reconcile(anchor); ok || err != nil {
 		t.Fatal(ok, err)
 	}
-	fill(t, log, 5)
-	anchor = anchored(t, log)
+	appendRecords(t, log, 5)
+	anchor = takeAnchor(t, log)
 	log.Close()
 	if report := verify(t, dir, &anchor); len(report.Findings) != 1 || !report.Anchored {
 		t.Fatalf("the recorded break alone: %+v", report)
 	}
-	edit(t, files(t, dir)[0], func(b []byte) []byte { return b[:bytes.LastIndexByte(b[:len(b)-1], '\n')+1] })
+	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return b[:bytes.LastIndexByte(b[:len(b)-1], '\n')+1] })
 	if report := verify(t, dir, &anchor); len(report.Findings) != 2 || report.Anchored {
 		t.Errorf("a record was cut before the break: %+v", report)
 	}
@@ -330,7 +330,7 @@ func TestCutBeforeABreak(t *testing.T) {
 
 // A crash or a full disk during a rotation leaves a file without a complete record. The peer must
 // still start.
-func TestRotationCutShort(t *testing.T) {
+func TestInterruptedRotation(t *testing.T) {
 	t.Parallel()
 	for name, content := range map[string]string{"empty": "", "half a record": `{"seq":7,"ti`, "zeros": "\x00\x00\x00\x00"} {
 		for _, before := range []int{0, 5} {
@@ -339,8 +339,8 @@ func TestRotationCutShort(t *testing.T) {
 				dir := t.TempDir()
 				next := 1
 				if before > 0 {
-					log := open(t, dir, 0)
-					fill(t, log, before)
+					log := openLog(t, dir, 0)
+					appendRecords(t, log, before)
 					next = int(log.Count()) + 1
 					log.Close()
 				}
@@ -348,9 +348,9 @@ func TestRotationCutShort(t *testing.T) {
 				if err := os.WriteFile(cut, []byte(content), 0o600); err != nil {
 					t.Fatal(err)
 				}
-				log := open(t, dir, 400)
-				fill(t, log, 5)
-				anchor := anchored(t, log)
+				log := openLog(t, dir, 400)
+				appendRecords(t, log, 5)
+				anchor := takeAnchor(t, log)
 				if report := verify(t, dir, &anchor); len(report.Findings) != 0 || !report.Anchored {
 					t.Fatalf("%+v", report)
 				}
@@ -362,19 +362,19 @@ func TestRotationCutShort(t *testing.T) {
 func TestOpenRefusesADamagedChain(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 0)
-	fill(t, log, 5)
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 5)
 	log.Close()
-	edit(t, files(t, dir)[0], func(b []byte) []byte { return bytes.Replace(b, []byte(`"allow"`), []byte(`"xllow"`), 1) })
-	before, _ := os.ReadFile(files(t, dir)[0])
+	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return bytes.Replace(b, []byte(`"allow"`), []byte(`"xllow"`), 1) })
+	before, _ := os.ReadFile(logFiles(t, dir)[0])
 	if _, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"}); err == nil || !strings.Contains(err.Error(), "spikectl audit verify") {
 		t.Fatal(err)
 	}
-	if after, _ := os.ReadFile(files(t, dir)[0]); !bytes.Equal(before, after) {
+	if after, _ := os.ReadFile(logFiles(t, dir)[0]); !bytes.Equal(before, after) {
 		t.Fatal("the damaged file was changed")
 	}
 	other := t.TempDir()
-	open(t, other, 0).Close()
+	openLog(t, other, 0).Close()
 	if _, err := audit.Open(audit.Config{Dir: other, Peer: "nexus-2"}); err == nil {
 		t.Fatal("another peer's log was continued")
 	}
@@ -383,24 +383,24 @@ func TestOpenRefusesADamagedChain(t *testing.T) {
 func TestReconcile(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 0)
-	fill(t, log, 10)
-	anchor := anchored(t, log)
-	fill(t, log, 3)
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 10)
+	anchor := takeAnchor(t, log)
+	appendRecords(t, log, 3)
 	if ok, err := log.Reconcile(anchor); !ok || err != nil {
 		t.Fatal(ok, err)
 	}
 	log.Close()
-	edit(t, files(t, dir)[0], func(b []byte) []byte { return b[:bytes.IndexByte(b, '\n')+1] })
-	log = open(t, dir, 0)
+	editFile(t, logFiles(t, dir)[0], func(b []byte) []byte { return b[:bytes.IndexByte(b, '\n')+1] })
+	log = openLog(t, dir, 0)
 	if ok, err := log.Reconcile(anchor); ok || err != nil {
 		t.Fatal(ok, err)
 	}
-	fill(t, log, 1)
+	appendRecords(t, log, 1)
 	if log.Count() <= anchor.Count {
 		t.Fatalf("count %d fell behind the anchor %d", log.Count(), anchor.Count)
 	}
-	next := anchored(t, log)
+	next := takeAnchor(t, log)
 	report := verify(t, dir, &next)
 	if len(report.Findings) != 1 || !strings.Contains(report.Findings[0].Detail, "broken") || !report.Anchored {
 		t.Fatalf("%+v", report)
@@ -410,21 +410,21 @@ func TestReconcile(t *testing.T) {
 // Reconcile also notices if the whole directory was lost, and reports it as that.
 func TestReconcileNewLog(t *testing.T) {
 	t.Parallel()
-	log := open(t, t.TempDir(), 0)
-	fill(t, log, 10)
-	anchor := anchored(t, log)
+	log := openLog(t, t.TempDir(), 0)
+	appendRecords(t, log, 10)
+	anchor := takeAnchor(t, log)
 	dir := t.TempDir()
-	log = open(t, dir, 0)
-	fill(t, log, 2)
-	if ok, err := log.Reconcile(anchor); ok || err != nil || !log.Begun() {
-		t.Fatal(ok, err, log.Begun())
+	log = openLog(t, dir, 0)
+	appendRecords(t, log, 2)
+	if ok, err := log.Reconcile(anchor); ok || err != nil || !log.IsNew() {
+		t.Fatal(ok, err, log.IsNew())
 	}
 	report := verify(t, dir, nil)
 	if len(report.Findings) != 1 || !strings.Contains(report.Findings[0].Detail, "begun anew after the cluster's anchor "+anchor.String()) || report.Count <= anchor.Count {
 		t.Fatalf("%+v", report)
 	}
 	log.Close()
-	if open(t, dir, 0).Begun() {
+	if openLog(t, dir, 0).IsNew() {
 		t.Error("a log that goes on was begun")
 	}
 }
@@ -434,8 +434,8 @@ func TestReconcileNewLog(t *testing.T) {
 func TestWriteFailure(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 500)
-	fill(t, log, 10)
+	log := openLog(t, dir, 500)
+	appendRecords(t, log, 10)
 	// Rotation needs a new file. Root may write into a directory without write permission, so the
 	// test creates a file with that name instead.
 	var taken []string
@@ -466,7 +466,7 @@ func TestWriteFailure(t *testing.T) {
 	if err := log.Err(); err != nil {
 		t.Fatal("healed, the log still says:", err)
 	}
-	anchor := anchored(t, log)
+	anchor := takeAnchor(t, log)
 	if report := verify(t, dir, &anchor); len(report.Findings) != 0 {
 		t.Fatalf("%+v", report)
 	}
@@ -475,18 +475,18 @@ func TestWriteFailure(t *testing.T) {
 func TestConcurrentAppends(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 20_000)
+	log := openLog(t, dir, 20_000)
 	var wg sync.WaitGroup
 	for range 16 {
-		wg.Go(func() { fill(t, log, 100) })
+		wg.Go(func() { appendRecords(t, log, 100) })
 	}
 	wg.Wait()
 	select {
-	case <-log.Due():
+	case <-log.AnchorDue():
 	case <-time.After(10 * time.Second):
 		t.Fatal("no anchor came due")
 	}
-	anchor := anchored(t, log)
+	anchor := takeAnchor(t, log)
 	if report := verify(t, dir, &anchor); len(report.Findings) != 0 || report.Records < 1600 {
 		t.Fatalf("%+v", report)
 	}
@@ -514,7 +514,7 @@ func BenchmarkAppend(b *testing.B) {
 			b.SetParallelism(32)
 			b.RunParallel(func(pb *testing.PB) {
 				for pb.Next() {
-					if err := log.Append(audit.Record{Op: "secret.get", Caller: "spiffe://example.org/workload/web", Path: "hmac:0123456789abcdef", Decision: audit.Allow}, durable); err != nil {
+					if err := log.Append(audit.Record{Op: "secret.get", Caller: "spiffe://example.org/workload/web", Path: "hmac:0123456789abcdef", Decision: audit.DecisionAllow}, durable); err != nil {
 						b.Error(err)
 					}
 				}
@@ -525,7 +525,7 @@ func BenchmarkAppend(b *testing.B) {
 
 // If a directory belongs to another peer or is in use, Open says so instead of reporting damage,
 // and changes nothing in it.
-func TestOpenOfWhatIsAnothers(t *testing.T) {
+func TestOpenRejectsLogOfAnotherOwner(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	begin := func(peer string) (*audit.Log, error) { return audit.Open(audit.Config{Dir: dir, Peer: peer}) }
@@ -539,7 +539,7 @@ func TestOpenOfWhatIsAnothers(t *testing.T) {
 	if err := errors.Join(a.Append(audit.Record{Op: "x"}, true), a.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := begin("b"); !errors.Is(err, audit.ErrForeign) || errors.Is(err, audit.ErrDamaged) || !strings.Contains(err.Error(), `belongs to peer "a", not to "b"`) {
+	if _, err := begin("b"); !errors.Is(err, audit.ErrWrongPeer) || errors.Is(err, audit.ErrDamaged) || !strings.Contains(err.Error(), `belongs to peer "a", not to "b"`) {
 		t.Error("another peer's directory:", err)
 	}
 	if a, err = begin("a"); err != nil {

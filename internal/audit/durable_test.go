@@ -9,10 +9,10 @@ import (
 	"github.com/spike-ha/spike-ha/internal/durable/durabletest"
 )
 
-const firstFile, secondFile = "audit-*01.jsonl", "audit-*02.jsonl"
+const findStartFile, secondFile = "audit-*01.jsonl", "audit-*02.jsonl"
 
-// opening returns an operation that opens the log in dir. The log ends with the test.
-func opening(t *testing.T, dir string) func() error {
+// openFunc returns an operation that opens the log in dir. The log ends with the test.
+func openFunc(t *testing.T, dir string) func() error {
 	return func() error {
 		log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"})
 		if err == nil {
@@ -24,45 +24,45 @@ func opening(t *testing.T, dir string) func() error {
 
 func TestNewLogIsDurable(t *testing.T) {
 	t.Parallel()
-	durabletest.Check(t, func(dir string) func() error {
-		return opening(t, filepath.Join(dir, "audit"))
-	}, ".", "audit", "audit/"+firstFile)
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
+		return openFunc(t, filepath.Join(dir, "audit"))
+	}, ".", "audit", "audit/"+findStartFile)
 }
 
 // The previous file and the name of the next one are on the disk before a record counts as durable.
 func TestRotationIsDurable(t *testing.T) {
 	t.Parallel()
-	durabletest.Check(t, func(dir string) func() error {
-		log := open(t, dir, 1)
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
+		log := openLog(t, dir, 1)
 		return func() error { return log.Append(audit.Record{}, true) }
-	}, firstFile, ".", secondFile)
+	}, findStartFile, ".", secondFile)
 }
 
 // Open cuts records off only when their copy is on the disk. The removal of an empty last file is
 // durable, too.
 func TestRepairsAreDurable(t *testing.T) {
 	t.Parallel()
-	durabletest.Check(t, func(dir string) func() error {
-		store(t, dir, 1, chained(audit.Record{})+"\x00\nbehind the hole\n")
-		return opening(t, dir)
-	}, firstFile+".torn-at-*", ".", firstFile)
-	durabletest.Check(t, func(dir string) func() error {
-		store(t, dir, 1, chained(audit.Record{}))
-		store(t, dir, 2, "")
-		return opening(t, dir)
-	}, ".", firstFile, ".", secondFile)
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
+		writeLogFile(t, dir, 1, chainedLines(audit.Record{})+"\x00\nbehind the hole\n")
+		return openFunc(t, dir)
+	}, findStartFile+".torn-at-*", ".", findStartFile)
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
+		writeLogFile(t, dir, 1, chainedLines(audit.Record{}))
+		writeLogFile(t, dir, 2, "")
+		return openFunc(t, dir)
+	}, ".", findStartFile, ".", secondFile)
 }
 
 // A closed log adds no record to its chain, and begins no file.
 func TestClosedLogStaysAsItIs(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 1)
+	log := openLog(t, dir, 1)
 	if err := log.Close(); err != nil {
 		t.Fatal(err)
 	}
 	err := log.Append(audit.Record{}, true)
-	if err == nil || errors.Is(err, audit.ErrNotDurable) || log.Count() != 1 || len(files(t, dir)) != 1 {
-		t.Errorf("%d records in %v: %v", log.Count(), files(t, dir), err)
+	if err == nil || errors.Is(err, audit.ErrNotDurable) || log.Count() != 1 || len(logFiles(t, dir)) != 1 {
+		t.Errorf("%d records in %v: %v", log.Count(), logFiles(t, dir), err)
 	}
 }

@@ -25,9 +25,9 @@ type Query struct {
 	// Paths are texts that Record.Path may have. If there are none, every path matches. Records of
 	// series always match, because their refusals may have been about any path.
 	Paths []string
-	// Prefix widens Paths: a secret also matches if its path is Prefix, or below it. See Covers.
+	// Prefix widens Paths: a secret also matches if its path is Prefix, or below it. See MatchesPrefix.
 	Prefix string
-	// Decrypt returns the path of a Record.Name. If it is nil or fails, that name matches every Prefix.
+	// Decrypt returns the path of a Record.EncryptedPath. If it is nil or fails, that name matches every Prefix.
 	Decrypt func(name string) (string, error) `json:"-"`
 	Caller  string                            // SPIFFE id; "" matches every caller
 	// Since and Until bound the time of the records, both included. A zero Until means now.
@@ -35,8 +35,8 @@ type Query struct {
 	After        uint64 // number of the last record that was searched before
 }
 
-// Covers reports whether path is q.Prefix, or is below it by whole segments.
-func (q Query) Covers(path string) bool {
+// MatchesPrefix reports whether path is q.Prefix, or is below it by whole segments.
+func (q Query) MatchesPrefix(path string) bool {
 	rest, ok := strings.CutPrefix(path, q.Prefix)
 	return ok && q.Prefix != "" && (rest == "" || rest[0] == '/' || strings.HasSuffix(q.Prefix, "/"))
 }
@@ -46,11 +46,15 @@ func (q Query) Overlaps(from, until time.Time) bool {
 	return (until.IsZero() || !until.Before(q.Since)) && (q.Until.IsZero() || !from.After(q.Until))
 }
 
-// IsEarly reports whether t is so long before q.Since that no earlier record of its log can match.
-func (q Query) IsEarly(t time.Time) bool { return !t.IsZero() && t.Before(q.Since.Add(-skew)) }
+// IsBeforeRange reports whether t is so long before q.Since that no earlier record of its log can match.
+func (q Query) IsBeforeRange(t time.Time) bool {
+	return !t.IsZero() && t.Before(q.Since.Add(-maxClockSkew))
+}
 
-// IsLate reports whether t is so long after q.Until that no later record of its log can match.
-func (q Query) IsLate(t time.Time) bool { return !q.Until.IsZero() && t.After(q.Until.Add(skew)) }
+// IsAfterRange reports whether t is so long after q.Until that no later record of its log can match.
+func (q Query) IsAfterRange(t time.Time) bool {
+	return !q.Until.IsZero() && t.After(q.Until.Add(maxClockSkew))
+}
 
 // Page is a part of the answer to a Query.
 type Page struct {
@@ -71,43 +75,43 @@ type Page struct {
 
 // Bounds of one Page.
 const (
-	pageRecords = 500
-	pageBytes   = 1 << 20  // of records that match
-	pageScan    = 64 << 20 // of records that were searched
-	pageFiles   = 2048
+	maxPageRecords   = 500
+	maxPageBytes     = 1 << 20  // of records that match
+	maxPageScanBytes = 64 << 20 // of records that were searched
+	maxPageFiles     = 2048
 )
 
-// skew is how far the clock of a peer may go back. Files are skipped only if they are older or newer
+// maxClockSkew is how far the clock of a peer may go back. Files are skipped only if they are older or newer
 // by more than that.
-const skew = time.Hour
+const maxClockSkew = time.Hour
 
 // Find returns the next records of the log in dir that match q. The log may be in use. Find does not
-// notice files that are absent: FindHoles does. The returned error concerns reading.
+// notice files that are absent: FindGaps does. The returned error concerns reading.
 func Find(ctx context.Context, dir string, q Query) (Page, error) {
-	files, err := list(dir)
+	files, err := listFiles(dir)
 	if err != nil || len(files) == 0 {
 		return Page{Through: q.After, End: true}, err
 	}
-	first, err := firstRecord(files[0])
+	first, err := readFirstRecord(files[0])
 	if err != nil {
 		return Page{}, err
 	}
-	start, err := firstFile(files, q)
+	start, err := findStartFile(files, q)
 	if err != nil {
 		return Page{}, err
 	}
 	f := newFinder(ctx, q)
 	f.page.First, f.page.From = first.Seq, first.Time
 	for i := start; i < len(files); i++ {
-		if late, err := isLate(files[i:], q); err != nil {
+		if late, err := startsAfterRange(files[i:], q); err != nil {
 			return f.page, err
 		} else if late {
 			break
 		}
-		if err := f.file(files[i]); err != nil {
+		if err := f.scanFile(files[i]); err != nil {
 			return f.page, err
 		}
-		if f.full || i-start >= pageFiles {
+		if f.isPageFull || i-start >= maxPageFiles {
 			if f.page.Through <= q.After {
 				return f.page, fmt.Errorf("%s: %w", filepath.Base(files[i]), ErrDamaged)
 			}
@@ -124,97 +128,97 @@ func Scan(ctx context.Context, content io.Reader, q Query) (Page, error) {
 	if err := f.scan(content); err != nil {
 		return f.page, err
 	}
-	f.page.End = !f.full
+	f.page.End = !f.isPageFull
 	_, err := io.Copy(io.Discard, content)
 	return f.page, err
 }
 
-// firstFile returns the index of the first file that may have records for q. Here and in isLate, two
+// findStartFile returns the index of the first file that may have records for q. Here and in startsAfterRange, two
 // files must agree, so that one moment of a wrong clock hides no records.
-func firstFile(files []string, q Query) (_ int, failed error) {
+func findStartFile(files []string, q Query) (_ int, failed error) {
 	isEarly := func(i int) bool {
-		r, err := firstRecord(files[i])
+		r, err := readFirstRecord(files[i])
 		if err != nil {
 			failed = err
 		}
-		return q.IsEarly(r.Time)
+		return q.IsBeforeRange(r.Time)
 	}
 	start := sort.Search(len(files)-1, func(i int) bool {
-		return firstOf(files[i+1]) > q.After+1 && !(isEarly(i+1) && isEarly(i))
+		return firstSeqFromName(files[i+1]) > q.After+1 && !(isEarly(i+1) && isEarly(i))
 	})
 	return start, failed
 }
 
-// isLate reports whether files begin after the period of q.
-func isLate(files []string, q Query) (bool, error) {
+// startsAfterRange reports whether files begin after the period of q.
+func startsAfterRange(files []string, q Query) (bool, error) {
 	if q.Until.IsZero() {
 		return false, nil
 	}
 	for _, path := range files[:min(2, len(files))] {
-		if r, err := firstRecord(path); err != nil || !q.IsLate(r.Time) {
+		if r, err := readFirstRecord(path); err != nil || !q.IsAfterRange(r.Time) {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// firstOf returns the number of the first record of a file, by its name. It is 0 for another name.
-func firstOf(path string) uint64 {
+// firstSeqFromName returns the number of the first record of a file, by its name. It is 0 for another name.
+func firstSeqFromName(path string) uint64 {
 	number := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(path), filePrefix), fileSuffix)
 	n, _ := strconv.ParseUint(number, 10, 64)
 	return n
 }
 
-// firstRecord returns the first record of a file. It is zero if the file is new or damaged.
-func firstRecord(path string) (r Record, err error) {
+// readFirstRecord returns the first record of a file. It is zero if the file is new or damaged.
+func readFirstRecord(path string) (r Record, err error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return r, err
 	}
 	defer file.Close()
-	line, err := bufio.NewReaderSize(file, maxLine).ReadSlice('\n')
+	line, err := bufio.NewReaderSize(file, maxLineBytes).ReadSlice('\n')
 	if err == io.EOF || errors.Is(err, bufio.ErrBufferFull) || err == nil && json.Unmarshal(line, &r) != nil {
 		return Record{}, nil
 	}
 	return r, err
 }
 
-// field returns a field as a line has it.
-func field(name, value string) []byte { return appendText([]byte(`"`+name+`":`), value) }
+// encodeField returns a field as a line has it.
+func encodeField(name, value string) []byte { return appendJSONString([]byte(`"`+name+`":`), value) }
 
 // finder carries out one Query.
 type finder struct {
 	Query
 	ctx context.Context
 	// A matching line has caller, and one of paths or a matching name. So most lines need no decoding.
-	caller       []byte
-	paths        [][]byte
-	names        map[string]bool // results of hasName
-	in           *bufio.Reader
-	page         Page
-	size, search int // bytes that matched, and that were searched
-	full         bool
+	caller                     []byte
+	paths                      [][]byte
+	nameMatches                map[string]bool // results of hasMatchingName
+	reader                     *bufio.Reader
+	page                       Page
+	matchedBytes, scannedBytes int // bytes that matched, and that were searched
+	isPageFull                 bool
 }
 
 func newFinder(ctx context.Context, q Query) *finder {
-	f := &finder{Query: q, ctx: ctx, names: map[string]bool{}, in: bufio.NewReaderSize(nil, maxLine)}
+	f := &finder{Query: q, ctx: ctx, nameMatches: map[string]bool{}, reader: bufio.NewReaderSize(nil, maxLineBytes)}
 	f.page.Through = q.After
 	if q.Caller != "" {
-		f.caller = field("caller", q.Caller)
+		f.caller = encodeField("caller", q.Caller)
 	}
 	for _, path := range q.Paths {
-		f.paths = append(f.paths, field("path", path))
+		f.paths = append(f.paths, encodeField("path", path))
 	}
 	if q.Prefix != "" {
-		f.paths = append(f.paths, bytes.TrimSuffix(field("path", q.Prefix), []byte(`"`)))
+		f.paths = append(f.paths, bytes.TrimSuffix(encodeField("path", q.Prefix), []byte(`"`)))
 	}
 	if len(f.paths) > 0 {
-		f.paths = append(f.paths, field("phase", PhaseSeries), field("phase", PhaseCounted))
+		f.paths = append(f.paths, encodeField("phase", PhaseSeriesStart), encodeField("phase", PhaseSeriesEnd))
 	}
 	return f
 }
 
-func (f *finder) file(path string) error {
+func (f *finder) scanFile(path string) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
@@ -224,14 +228,14 @@ func (f *finder) file(path string) error {
 }
 
 func (f *finder) scan(content io.Reader) error {
-	f.in.Reset(content)
+	f.reader.Reset(content)
 	var last []byte // latest searched line
 	for n := 0; ; n++ {
-		line, err := f.in.ReadSlice('\n')
+		line, err := f.reader.ReadSlice('\n')
 		if errors.Is(err, bufio.ErrBufferFull) { // longer than any record
 			f.page.Damaged = true
 			for errors.Is(err, bufio.ErrBufferFull) {
-				_, err = f.in.ReadSlice('\n')
+				_, err = f.reader.ReadSlice('\n')
 			}
 			line = nil
 		}
@@ -245,17 +249,17 @@ func (f *finder) scan(content io.Reader) error {
 		if err != nil {
 			return err
 		}
-		if seq, ok := seqOf(line); line == nil || ok && seq <= f.After {
+		if seq, ok := parseSeq(line); line == nil || ok && seq <= f.After {
 			continue
 		}
 		line = line[:len(line)-1]
-		if len(last) > 0 && !continues(line, last) {
+		if len(last) > 0 && !isChainedTo(line, last) {
 			f.page.Damaged = true
 		}
-		if f.full = f.search >= pageScan || f.size >= pageBytes || len(f.page.Records) >= pageRecords; f.full {
+		if f.isPageFull = f.scannedBytes >= maxPageScanBytes || f.matchedBytes >= maxPageBytes || len(f.page.Records) >= maxPageRecords; f.isPageFull {
 			break
 		}
-		f.line(line)
+		f.matchLine(line)
 		last = append(last[:0], line...)
 	}
 	var r Record
@@ -265,23 +269,23 @@ func (f *finder) scan(content io.Reader) error {
 	return nil
 }
 
-// continues reports whether line ends with the hash of the line before it.
-func continues(line, previous []byte) bool {
+// isChainedTo reports whether line ends with the hash of the line before it.
+func isChainedTo(line, previous []byte) bool {
 	var text [2 * sha256.Size]byte
 	sum := sha256.Sum256(previous)
 	hex.Encode(text[:], sum[:])
 	return bytes.HasSuffix(bytes.TrimSuffix(line, []byte(`"}`)), text[:])
 }
 
-func (f *finder) line(line []byte) {
-	f.search += len(line) + 1
-	if _, ok := seqOf(line); !ok {
+func (f *finder) matchLine(line []byte) {
+	f.scannedBytes += len(line) + 1
+	if _, ok := parseSeq(line); !ok {
 		f.page.Damaged = true
 	}
 	if !bytes.Contains(line, f.caller) {
 		return
 	}
-	named := f.hasName(line)
+	named := f.hasMatchingName(line)
 	has := func(text []byte) bool { return bytes.Contains(line, text) }
 	if len(f.paths) > 0 && !named && !slices.ContainsFunc(f.paths, has) {
 		return
@@ -292,17 +296,17 @@ func (f *finder) line(line []byte) {
 		return
 	}
 	switch {
-	case len(f.paths) > 0 && !named && !r.IsSeries() && !slices.Contains(f.Paths, r.Path) && !f.Covers(r.Path):
+	case len(f.paths) > 0 && !named && !r.IsSeries() && !slices.Contains(f.Paths, r.Path) && !f.MatchesPrefix(r.Path):
 	case f.Caller != "" && r.Caller != f.Caller:
 	case r.Time.Before(f.Since), !f.Until.IsZero() && r.Time.After(f.Until):
 	default:
 		f.page.Records = append(f.page.Records, r)
-		f.size += len(line)
+		f.matchedBytes += len(line)
 	}
 }
 
-// hasName reports whether line has an encrypted name that matches the prefix.
-func (f *finder) hasName(line []byte) bool {
+// hasMatchingName reports whether line has an encrypted name that matches the prefix.
+func (f *finder) hasMatchingName(line []byte) bool {
 	if f.Prefix == "" {
 		return false
 	}
@@ -311,17 +315,17 @@ func (f *finder) hasName(line []byte) bool {
 		return ok
 	}
 	name, _, _ = bytes.Cut(name, []byte(`"`))
-	matches, known := f.names[string(name)]
+	matches, known := f.nameMatches[string(name)]
 	if !known {
 		path, err := f.Decrypt(string(name))
-		matches = err != nil || f.Covers(path)
-		f.names[string(name)] = matches
+		matches = err != nil || f.MatchesPrefix(path)
+		f.nameMatches[string(name)] = matches
 	}
 	return matches
 }
 
-// seqOf returns the number with which each record begins, without decoding the line.
-func seqOf(line []byte) (seq uint64, ok bool) {
+// parseSeq returns the number with which each record begins, without decoding the line.
+func parseSeq(line []byte) (seq uint64, ok bool) {
 	number, ok := bytes.CutPrefix(line, []byte(`{"seq":`))
 	number, _, _ = bytes.Cut(number[:min(len(number), 21)], []byte(","))
 	seq, err := strconv.ParseUint(string(number), 10, 64)

@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
-// found returns the records of all pages.
-func found(t *testing.T, dir string, q audit.Query) (all []audit.Record, pages int, damaged bool) {
+// anchorFound returns the records of all pages.
+func anchorFound(t *testing.T, dir string, q audit.Query) (all []audit.Record, pages int, damaged bool) {
 	t.Helper()
 	for {
 		page, err := audit.Find(t.Context(), dir, q)
@@ -43,15 +43,15 @@ func TestFind(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", FileBytes: 40_000, Now: func() time.Time { now = now.Add(time.Minute); return now }})
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 40_000, Now: func() time.Time { now = now.Add(time.Minute); return now }})
 	if err != nil {
 		t.Fatal(err)
 	}
 	const records = 3000
 	for i := range records {
-		r := audit.Record{Op: "secret.get", Phase: audit.PhaseDecision, Decision: audit.Allow, Path: fmt.Sprintf("1.%d", i%3), Caller: fmt.Sprintf("spiffe://example.org/%d", i%2), Request: fmt.Sprint(i)}
+		r := audit.Record{Op: "secret.get", Phase: audit.PhaseDecision, Decision: audit.DecisionAllow, Path: fmt.Sprintf("1.%d", i%3), Caller: fmt.Sprintf("spiffe://example.org/%d", i%2), RequestID: fmt.Sprint(i)}
 		if i%1000 == 7 {
-			r.Phase, r.Path, r.Decision = audit.PhaseSeries, "1.9", audit.Deny
+			r.Phase, r.Path, r.Decision = audit.PhaseSeriesStart, "1.9", audit.DecisionDeny
 		}
 		if err := log.Append(r, false); err != nil {
 			t.Fatal(err)
@@ -69,11 +69,11 @@ func TestFind(t *testing.T) {
 		"another path":   {audit.Query{Paths: []string{"1.1\"", "1"}}, func(i int) bool { return i%1000 == 7 }},
 		"none of theirs": {audit.Query{Caller: "spiffe://example.org/"}, func(i int) bool { return false }},
 	} {
-		got, pages, damaged := found(t, dir, c.query)
+		got, pages, damaged := anchorFound(t, dir, c.query)
 		var requests []string
 		for _, r := range got {
-			if r.Op != audit.OpFile {
-				requests = append(requests, r.Request)
+			if r.Op != audit.OpFileStart {
+				requests = append(requests, r.RequestID)
 			}
 		}
 		var want []string
@@ -86,19 +86,19 @@ func TestFind(t *testing.T) {
 			t.Errorf("%s: %d records in %d pages, want %d", name, len(requests), pages, len(want))
 		}
 	}
-	got, _, _ := found(t, dir, audit.Query{Since: start.Add(1000 * time.Minute), Until: start.Add(1100 * time.Minute)})
+	got, _, _ := anchorFound(t, dir, audit.Query{Since: start.Add(1000 * time.Minute), Until: start.Add(1100 * time.Minute)})
 	if len(got) != 101 || got[0].Seq != 1000 {
 		t.Errorf("%d records of 101 minutes, from number %d on", len(got), got[0].Seq)
 	}
 
 	// What is damaged hides nothing behind it.
-	list := files(t, dir)
-	edit(t, list[1], func(b []byte) []byte {
+	list := logFiles(t, dir)
+	editFile(t, list[1], func(b []byte) []byte {
 		lines := bytes.SplitAfter(b, []byte("\n"))
 		lines[3] = []byte(strings.Repeat("x", 200_000) + "\n\x00\n")
 		return bytes.Join(lines, nil)
 	})
-	if all, _, damaged := found(t, dir, audit.Query{}); !damaged || len(all) != int(log.Count())-1 {
+	if all, _, damaged := anchorFound(t, dir, audit.Query{}); !damaged || len(all) != int(log.Count())-1 {
 		t.Errorf("%d records of %d, damaged %t", len(all), log.Count(), damaged)
 	}
 	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.First != 1 {
@@ -112,7 +112,7 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 	dir := t.TempDir()
 	start := time.Date(2026, 1, 1, 12, 0, 0, 0, time.UTC)
 	now := start
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", FileBytes: 1, Now: func() time.Time { return now }})
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 1, Now: func() time.Time { return now }})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,17 +120,17 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 	times := []time.Duration{0, 50, 0, 55, 1, 200} // in minutes
 	for i, at := range times {
 		now = start.Add(at * time.Minute)
-		if err := log.Append(audit.Record{Op: "secret.get", Request: fmt.Sprint(i)}, false); err != nil {
+		if err := log.Append(audit.Record{Op: "secret.get", RequestID: fmt.Sprint(i)}, false); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for since := 0; since < 60; since += 5 {
 		for _, until := range []int{since, 58, 300} {
-			got, _, _ := found(t, dir, audit.Query{Since: start.Add(time.Duration(since) * time.Minute), Until: start.Add(time.Duration(until) * time.Minute)})
+			got, _, _ := anchorFound(t, dir, audit.Query{Since: start.Add(time.Duration(since) * time.Minute), Until: start.Add(time.Duration(until) * time.Minute)})
 			var requests, want []string
 			for _, r := range got {
-				if r.Op != audit.OpFile {
-					requests = append(requests, r.Request)
+				if r.Op != audit.OpFileStart {
+					requests = append(requests, r.RequestID)
 				}
 			}
 			for i, at := range times {
@@ -146,10 +146,10 @@ func TestFindAfterTheClockWentBack(t *testing.T) {
 }
 
 // A search ends with its caller, and needs a directory that it can read.
-func TestFindThatCannotGoOn(t *testing.T) {
+func TestFindFailsWhenCanceledOrUnreadable(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	fill(t, open(t, dir, 0), 5)
+	appendRecords(t, openLog(t, dir, 0), 5)
 	ended, end := context.WithCancel(t.Context())
 	end()
 	if page, err := audit.Find(ended, dir, audit.Query{}); !errors.Is(err, context.Canceled) {
@@ -160,13 +160,13 @@ func TestFindThatCannotGoOn(t *testing.T) {
 	}
 }
 
-func TestFindPassesOverEachKindOfDamage(t *testing.T) {
+func TestFindSkipsEachKindOfDamage(t *testing.T) {
 	t.Parallel()
 	for _, bad := range []string{"x\n", `{"seq":x,` + "\n", strings.Repeat("x", 64<<10) + "{}\n"} {
 		dir := t.TempDir()
-		store(t, dir, 1, chained(audit.Record{}, audit.Record{}))
-		store(t, dir, 3, bad+chained(audit.Record{Seq: 4}))
-		store(t, dir, 5, "")
+		writeLogFile(t, dir, 1, chainedLines(audit.Record{}, audit.Record{}))
+		writeLogFile(t, dir, 3, bad+chainedLines(audit.Record{Seq: 4}))
+		writeLogFile(t, dir, 5, "")
 		page, err := audit.Find(t.Context(), dir, audit.Query{After: 1})
 		if err != nil || !page.Damaged || !page.End || len(page.Records) != 2 || page.Through != 4 {
 			t.Errorf("%.20q: %+v, %v", bad, page, err)
@@ -181,11 +181,11 @@ func TestFindReadsOnlyFilesThatCanMatch(t *testing.T) {
 	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || !page.End {
 		t.Errorf("without files: %+v, %v", page, err)
 	}
-	store(t, dir, 5, chained(audit.Record{Seq: 5, Time: at})+"x\n")
+	writeLogFile(t, dir, 5, chainedLines(audit.Record{Seq: 5, Time: at})+"x\n")
 	if page, err := audit.Find(t.Context(), dir, audit.Query{}); err != nil || page.First != 5 {
 		t.Errorf("with one file: %+v, %v", page, err)
 	}
-	store(t, dir, 7, chained(audit.Record{Seq: 7, Time: at.Add(time.Hour)}))
+	writeLogFile(t, dir, 7, chainedLines(audit.Record{Seq: 7, Time: at.Add(time.Hour)}))
 	for _, c := range []struct {
 		query audit.Query
 		reads bool
@@ -209,7 +209,7 @@ func TestPageEndsAtOneMebibyte(t *testing.T) {
 	for i := range 33 {
 		text = fmt.Appendf(text, `{"seq":%d,"by":"%s"}`+"\n", 10+i, strings.Repeat("x", 32<<10-18))
 	}
-	store(t, dir, 10, string(text))
+	writeLogFile(t, dir, 10, string(text))
 	page, err := audit.Find(t.Context(), dir, audit.Query{})
 	if err != nil || len(page.Records) != 32 || page.End || page.Through != 41 {
 		t.Errorf("%d records to number %d, end %t, %v", len(page.Records), page.Through, page.End, err)
@@ -220,7 +220,7 @@ func TestPageEndsAtOneMebibyte(t *testing.T) {
 func TestFullPageWithoutProgressIsAnError(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	store(t, dir, 1, strings.Repeat("{}\n", 501))
+	writeLogFile(t, dir, 1, strings.Repeat("{}\n", 501))
 	if _, err := audit.Find(t.Context(), dir, audit.Query{}); !errors.Is(err, audit.ErrDamaged) {
 		t.Error(err)
 	}
@@ -229,8 +229,8 @@ func TestFullPageWithoutProgressIsAnError(t *testing.T) {
 func TestEndOfASeriesMatchesEveryPath(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	store(t, dir, 1, chained(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseCounted, Count: 7}))
-	got, _, _ := found(t, dir, audit.Query{Paths: []string{"a"}})
+	writeLogFile(t, dir, 1, chainedLines(audit.Record{}, audit.Record{Time: time.Unix(1, 0).UTC(), Phase: audit.PhaseSeriesEnd, Count: 7}))
+	got, _, _ := anchorFound(t, dir, audit.Query{Paths: []string{"a"}})
 	if len(got) != 1 || got[0].Count != 7 {
 		t.Errorf("%+v", got)
 	}

@@ -10,23 +10,23 @@ import (
 func (r *Record) appendLine(b []byte) []byte {
 	b = strconv.AppendUint(append(b, `{"seq":`...), r.Seq, 10)
 	b = r.Time.AppendFormat(append(b, `,"time":"`...), time.RFC3339Nano)
-	b = appendText(append(b, `","peer":`...), r.Peer)
-	b = appendField(b, `,"request":`, r.Request)
+	b = appendJSONString(append(b, `","peer":`...), r.Peer)
+	b = appendField(b, `,"request":`, r.RequestID)
 	b = appendField(b, `,"caller":`, r.Caller)
-	b = appendText(append(b, `,"op":`...), r.Op)
+	b = appendJSONString(append(b, `,"op":`...), r.Op)
 	b = appendField(b, `,"phase":`, r.Phase)
 	b = appendField(b, `,"path":`, r.Path)
-	b = appendField(b, `,"name":`, r.Name)
+	b = appendField(b, `,"name":`, r.EncryptedPath)
 	b = appendField(b, `,"decision":`, r.Decision)
-	b = appendField(b, `,"by":`, r.By)
+	b = appendField(b, `,"by":`, r.GrantedBy)
 	b = appendField(b, `,"result":`, r.Result)
 	b = appendNumber(b, `,"version":`, r.Version)
 	b = appendNumber(b, `,"index":`, r.Index)
 	b = appendField(b, `,"detail":`, r.Detail)
 	b = appendNumber(b, `,"count":`, r.Count)
-	b = appendField(b, `,"write":`, r.Write)
+	b = appendField(b, `,"write":`, r.WriteID)
 	b = appendNumber(b, `,"format":`, uint64(r.Format))
-	b = appendText(append(b, `,"prev":`...), r.Prev)
+	b = appendJSONString(append(b, `,"prev":`...), r.PrevHash)
 	return append(b, '}')
 }
 
@@ -34,7 +34,7 @@ func appendField(b []byte, name, text string) []byte {
 	if text == "" {
 		return b
 	}
-	return appendText(append(b, name...), text)
+	return appendJSONString(append(b, name...), text)
 }
 
 func appendNumber(b []byte, name string, n uint64) []byte {
@@ -44,7 +44,7 @@ func appendNumber(b []byte, name string, n uint64) []byte {
 	return strconv.AppendUint(append(b, name...), n, 10)
 }
 
-func appendText(b []byte, text string) []byte {
+func appendJSONString(b []byte, text string) []byte {
 	for i := range len(text) {
 		switch c := text[i]; {
 		case c < ' ', c > '~', c == '"', c == '\\', c == '<', c == '>', c == '&':

@@ -21,13 +21,13 @@ func TestLinesHaveAllFields(t *testing.T) {
 		case reflect.Int:
 			f.SetInt(int64(i + 1))
 		}
-		same(t, r)
+		checkSameAsJSON(t, r)
 	}
 }
 
 func TestLinesEscapeEachByte(t *testing.T) {
 	for b := range 256 {
-		same(t, Record{Caller: string([]byte{'a', byte(b)})})
+		checkSameAsJSON(t, Record{Caller: string([]byte{'a', byte(b)})})
 	}
 }
 
@@ -36,11 +36,11 @@ func FuzzLines(f *testing.F) {
 		f.Add(text, uint64(1), int64(-1))
 	}
 	f.Fuzz(func(t *testing.T, text string, n uint64, when int64) {
-		same(t, Record{Seq: n, Time: time.Unix(0, when).UTC(), Peer: text, Caller: text, Op: text, Detail: text, Count: n, Prev: text})
+		checkSameAsJSON(t, Record{Seq: n, Time: time.Unix(0, when).UTC(), Peer: text, Caller: text, Op: text, Detail: text, Count: n, PrevHash: text})
 	})
 }
 
-func same(t *testing.T, r Record) {
+func checkSameAsJSON(t *testing.T, r Record) {
 	want, err := json.Marshal(r)
 	if got := r.appendLine(nil); err != nil || string(got) != string(want) {
 		t.Errorf("the line is %s, not %s (%v)", got, want, err)
@@ -48,9 +48,9 @@ func same(t *testing.T, r Record) {
 }
 
 // Existing logs have these words, so they must not change.
-func TestWordsOfTheFormat(t *testing.T) {
-	got := strings.Join([]string{PhaseDecision, PhaseIntent, PhaseOutcome, PhaseSeries, PhaseCounted,
-		Allow, Deny, Refuse, OpFile, OpBreak, OpCounted}, " ")
+func TestFormatConstantsAreStable(t *testing.T) {
+	got := strings.Join([]string{PhaseDecision, PhaseIntent, PhaseOutcome, PhaseSeriesStart, PhaseSeriesEnd,
+		DecisionAllow, DecisionDeny, DecisionRefuse, OpFileStart, OpChainBreak, OpSeriesEnd}, " ")
 	if got != "decision intent outcome series counted allow deny refuse "+
 		"audit.file audit.break audit.counted" {
 		t.Error(got)

@@ -21,66 +21,66 @@ import (
 // DefaultFileBytes is the size at which the log closes a file and begins the next one.
 const DefaultFileBytes = 64 << 20
 
-// maxPending bounds the bytes that wait for a disk that does not accept them.
-const maxPending = 4 << 20
+// maxPendingBytes bounds the bytes that wait for a disk that does not accept them.
+const maxPendingBytes = 4 << 20
 
 // hangTimeout is the time after which a write or an fsync in progress counts as a failure.
 const hangTimeout = 10 * time.Second
 
-// AnchorEvery is the number of records after which an anchor is due.
-const AnchorEvery = 1024
+// RecordsPerAnchor is the number of records after which an anchor is due.
+const RecordsPerAnchor = 1024
 
 // Config has the settings of a Log.
 type Config struct {
-	Dir       string // created with mode 0700
-	Peer      string // peer that writes the log; part of each record
-	FileBytes int64  // size at which a new file begins; 0 means DefaultFileBytes
-	Now       func() time.Time
-	// Reserve, if set, returns the number of bytes that the log leaves free on its file system. Only
+	Dir          string // created with mode 0700
+	Peer         string // peer that writes the log; part of each record
+	MaxFileBytes int64  // size at which a new file begins; 0 means DefaultFileBytes
+	Now          func() time.Time
+	// ReservedBytes, if set, returns the number of bytes that the log leaves free on its file system. Only
 	// outcomes and the log's own records may use them.
-	Reserve func() int64
+	ReservedBytes func() int64
 }
 
 // Log is an open audit log. It is safe for concurrent use.
 type Log struct {
-	cfg Config
-	due chan struct{} // holds a token if AnchorEvery records were added since the last anchor
+	cfg       Config
+	anchorDue chan struct{} // holds a token if RecordsPerAnchor records were added since the last anchor
 
-	mu       sync.Mutex // guards the next fields
-	at       Anchor     // count and hash of the last chained record
-	begun    bool       // Open found no record
-	chunks   []chunk    // chained but unwritten records; the last chunk accepts more
-	pending  int        // bytes in chunks, and in the write in progress
-	size     int64      // size of the current file after the chunks are written
-	anchored uint64     // count at the last anchor
-	failed   error      // permanent error: a failed fsync, or the log is closed
-	stalled  error      // error of the last write; nil after a successful one
-	opened   uint64     // number of the current file's opening record
-	room     int64      // bytes that may be chained before the free space is checked again
-	noRoom   error      // result of that check
+	mu                   sync.Mutex // guards the next fields
+	head                 Anchor     // count and hash of the last chained record
+	isNew                bool       // Open found no record
+	chunks               []chunk    // chained but unwritten records; the last chunk accepts more
+	pendingBytes         int        // bytes in chunks, and in the write in progress
+	fileSize             int64      // size of the current file after the chunks are written
+	anchoredCount        uint64     // count at the last anchor
+	fatalErr             error      // permanent error: a failed fsync, or the log is closed
+	writeErr             error      // error of the last write; nil after a successful one
+	fileFirstSeq         uint64     // number of the current file's opening record
+	bytesUntilSpaceCheck int64      // bytes that may be chained before the free space is checked again
+	diskFullErr          error      // result of that check
 
-	lock     *os.File      // the directory, locked for this process
-	lost     chan struct{} // closed when an fsync has failed
-	failures atomic.Uint64 // number of failed calls of Append
-	syncs    atomic.Uint64 // see Syncs
+	dirLock    *os.File      // the directory, locked for this process
+	syncFailed chan struct{} // closed when an fsync has failed
+	failures   atomic.Uint64 // number of failed calls of Append
+	syncs      atomic.Uint64 // see SyncCount
 
-	writing, syncing coalescer
-	file             *os.File // owned by the write in progress, which holds writing.run
-	written          int64    // number of complete bytes in file; owned like file
-	half             bool     // file may end with a partial write; owned like file
+	writeBatcher, syncBatcher coalescer
+	file                      *os.File // owned by the write in progress, which holds writing.run
+	writtenBytes              int64    // number of complete bytes in file; owned like file
+	hasPartialWrite           bool     // file may end with a partial write; owned like file
 }
 
 // chunk is a sequence of records for one file.
 type chunk struct {
-	file  string // if set, close the current file and create this one first
-	bytes []byte
+	newFile string // if set, close the current file and create this one first
+	bytes   []byte
 }
 
 // ErrDamaged means that the existing files do not form a valid chain.
 var ErrDamaged = errors.New("the audit log is damaged: run 'spikectl audit verify DIRECTORY' on its directory, then move that directory aside, keep it, and start the peer: a new chain begins")
 
-// ErrForeign means that the existing files belong to another peer.
-var ErrForeign = errors.New("the audit log is another peer's: check --data-dir, --audit-dir and --id; nothing was changed")
+// ErrWrongPeer means that the existing files belong to another peer.
+var ErrWrongPeer = errors.New("the audit log is another peer's: check --data-dir, --audit-dir and --id; nothing was changed")
 
 // ErrInUse means that another process writes this log.
 var ErrInUse = errors.New("the audit log is in use by another process: this peer runs already, or --data-dir or --audit-dir is that of another; nothing was changed")
@@ -89,17 +89,17 @@ var ErrInUse = errors.New("the audit log is in use by another process: this peer
 // again.
 var ErrNotDurable = errors.New("the audit log could not be made durable, restart the peer")
 
-// ErrDelayed accompanies an error of Append after which the log keeps the record. The log writes it
+// ErrWriteDeferred accompanies an error of Append after which the log keeps the record. The log writes it
 // when the disk accepts records again.
-var ErrDelayed = errors.New("the record is written when the disk accepts it")
+var ErrWriteDeferred = errors.New("the record is written when the disk accepts it")
 
 // Open continues the log in cfg.Dir, or begins a new one. It cuts off an incomplete last line, and
 // removes a last file without a complete line. A crash leaves these, and they were never
 // acknowledged. It also cuts off zeros and everything after them, and keeps a copy beside the file:
 // see scanLines.
 func Open(cfg Config) (*Log, error) {
-	if cfg.FileBytes <= 0 {
-		cfg.FileBytes = DefaultFileBytes
+	if cfg.MaxFileBytes <= 0 {
+		cfg.MaxFileBytes = DefaultFileBytes
 	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -107,24 +107,24 @@ func Open(cfg Config) (*Log, error) {
 	if err := durable.MkdirAll(cfg.Dir); err != nil {
 		return nil, fmt.Errorf("audit directory: %w", err)
 	}
-	l := &Log{cfg: cfg, due: make(chan struct{}, 1), lost: make(chan struct{})}
+	l := &Log{cfg: cfg, anchorDue: make(chan struct{}, 1), syncFailed: make(chan struct{})}
 	var err error
-	if l.lock, err = lock(cfg.Dir); err != nil {
+	if l.dirLock, err = lockDir(cfg.Dir); err != nil {
 		return nil, err
 	}
 	if err = l.resume(); err == nil {
 		err = l.flush(true)
 	}
 	if err != nil {
-		l.lock.Close()
+		l.dirLock.Close()
 		return nil, err
 	}
 	return l, nil
 }
 
-// lock locks the directory for this process. A second process would cut off lines that this one is
+// lockDir locks the directory for this process. A second process would cut off lines that this one is
 // writing.
-func lock(name string) (*os.File, error) {
+func lockDir(name string) (*os.File, error) {
 	dir, err := os.Open(name)
 	if err != nil {
 		return nil, err
@@ -144,7 +144,7 @@ func lock(name string) (*os.File, error) {
 // without a record, which resume removes. The file before that one stays closed, because it may
 // have been copied already.
 func (l *Log) resume() error {
-	files, err := list(l.cfg.Dir)
+	files, err := listFiles(l.cfg.Dir)
 	if err != nil {
 		return err
 	}
@@ -167,18 +167,18 @@ func (l *Log) resume() error {
 			return err
 		}
 	}
-	l.begun = true
+	l.isNew = true
 	l.rotate("")
 	return nil
 }
 
-// Begun reports whether Open found no records and began the log.
-func (l *Log) Begun() bool { return l.begun }
+// IsNew reports whether Open found no records and began the log.
+func (l *Log) IsNew() bool { return l.isNew }
 
 // reopen opens a file for appending if its chain is valid.
-func (l *Log) reopen(path string, scan *scan) error {
+func (l *Log) reopen(path string, scan *fileScan) error {
 	if scan.peer != "" && scan.peer != l.cfg.Peer {
-		return fmt.Errorf("%s belongs to peer %q, not to %q: %w", path, scan.peer, l.cfg.Peer, ErrForeign)
+		return fmt.Errorf("%s belongs to peer %q, not to %q: %w", path, scan.peer, l.cfg.Peer, ErrWrongPeer)
 	}
 	if len(scan.findings) > 0 || scan.peer == "" {
 		return fmt.Errorf("%s: %w", path, ErrDamaged)
@@ -187,23 +187,23 @@ func (l *Log) reopen(path string, scan *scan) error {
 	if err != nil {
 		return err
 	}
-	if scan.hole {
-		err = setAside(file, scan.goodBytes)
+	if scan.hasDataAfterTear {
+		err = saveTornTail(file, scan.validBytes)
 	}
 	if err == nil {
-		err = errors.Join(file.Truncate(scan.goodBytes), rewrite(file, scan.goodBytes), seekEnd(file))
+		err = errors.Join(file.Truncate(scan.validBytes), rewrite(file, scan.validBytes), seekEnd(file))
 	}
 	if err != nil {
 		return errors.Join(err, file.Close())
 	}
-	l.file, l.written, l.size, l.at = file, scan.goodBytes, scan.goodBytes, scan.last
-	l.opened = scan.first.Seq
+	l.file, l.writtenBytes, l.fileSize, l.head = file, scan.validBytes, scan.validBytes, scan.last
+	l.fileFirstSeq = scan.first.Seq
 	return nil
 }
 
-// setAside copies the data after a hole to a separate file. If the hole did not come from a power
+// saveTornTail copies the data after a hole to a separate file. If the hole did not come from a power
 // loss, which Reconcile finds out, an operator will need these records.
-func setAside(file *os.File, from int64) (err error) {
+func saveTornTail(file *os.File, from int64) (err error) {
 	aside, err := os.OpenFile(fmt.Sprintf("%s.torn-at-%d", file.Name(), from), os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
@@ -230,7 +230,7 @@ func rewrite(file *os.File, size int64) error {
 }
 
 // Append adds r to the chain and writes it. If durable is true, it also calls fsync. Concurrent
-// calls share writes and fsyncs. After an error the log does not have r, unless it is ErrDelayed.
+// calls share writes and fsyncs. After an error the log does not have r, unless it is ErrWriteDeferred.
 //
 // A full disk delays an outcome, but never drops it: its intent is on record already.
 func (l *Log) Append(r Record, durable bool) error {
@@ -241,26 +241,26 @@ func (l *Log) Append(r Record, durable bool) error {
 	return err
 }
 
-// Failures returns the number of failed calls of Append.
-func (l *Log) Failures() uint64 { return l.failures.Load() }
+// FailureCount returns the number of failed calls of Append.
+func (l *Log) FailureCount() uint64 { return l.failures.Load() }
 
-// Syncs returns the number of fsyncs that callers have waited for. Concurrent callers share one.
-func (l *Log) Syncs() uint64 { return l.syncs.Load() }
+// SyncCount returns the number of fsyncs that callers have waited for. Concurrent callers share one.
+func (l *Log) SyncCount() uint64 { return l.syncs.Load() }
 
 func (l *Log) append(r Record, durable bool) error {
 	l.mu.Lock()
-	if err := l.failed; err != nil {
+	if err := l.fatalErr; err != nil {
 		l.mu.Unlock()
 		return err
 	}
-	if l.room <= 0 && l.cfg.Reserve != nil && r.Phase != PhaseOutcome {
+	if l.bytesUntilSpaceCheck <= 0 && l.cfg.ReservedBytes != nil && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
 		if err := l.checkSpace(); err != nil {
 			return err
 		}
 		return l.append(r, durable)
 	}
-	if l.pending > maxPending && r.Phase != PhaseOutcome {
+	if l.pendingBytes > maxPendingBytes && r.Phase != PhaseOutcome {
 		l.mu.Unlock()
 		// No record is added until the disk has taken those that wait.
 		if err := l.flush(false); err != nil {
@@ -268,19 +268,19 @@ func (l *Log) append(r Record, durable bool) error {
 		}
 		return l.append(r, durable)
 	}
-	if l.size >= l.cfg.FileBytes {
+	if l.fileSize >= l.cfg.MaxFileBytes {
 		l.rotate("")
 	}
-	if !l.chain(r) {
+	if !l.appendToChain(r) {
 		l.mu.Unlock()
-		return fmt.Errorf("audit: a record of %s is longer than %d bytes", r.Op, maxLine)
+		return fmt.Errorf("audit: a record of %s is longer than %d bytes", r.Op, maxLineBytes)
 	}
-	if l.at.Count-l.anchored >= AnchorEvery {
+	if l.head.Count-l.anchoredCount >= RecordsPerAnchor {
 		l.requestAnchor()
 	}
 	l.mu.Unlock()
 	if err := l.flush(durable); err != nil {
-		return fmt.Errorf("%w; %w", err, ErrDelayed)
+		return fmt.Errorf("%w; %w", err, ErrWriteDeferred)
 	}
 	return nil
 }
@@ -288,53 +288,53 @@ func (l *Log) append(r Record, durable bool) error {
 // Rotate closes the current file, unless it has only its opening record.
 func (l *Log) Rotate() error {
 	l.mu.Lock()
-	if l.failed != nil || l.at.Count == l.opened {
+	if l.fatalErr != nil || l.head.Count == l.fileFirstSeq {
 		defer l.mu.Unlock()
-		return l.failed
+		return l.fatalErr
 	}
 	l.rotate("")
 	l.mu.Unlock()
 	return l.flush(true)
 }
 
-// chain sets the number, the time and the hash of r, and adds r to the last chunk. It returns false,
+// appendToChain sets the number, the time and the hash of r, and adds r to the last chunk. It returns false,
 // and adds nothing, if readers would take so long a line for damage. The caller holds mu.
-func (l *Log) chain(r Record) bool {
-	r.Seq, r.Time, r.Peer = l.at.Count+1, l.cfg.Now().UTC(), l.cfg.Peer
-	r.Prev = hex.EncodeToString(l.at.Head[:])
+func (l *Log) appendToChain(r Record) bool {
+	r.Seq, r.Time, r.Peer = l.head.Count+1, l.cfg.Now().UTC(), l.cfg.Peer
+	r.PrevHash = hex.EncodeToString(l.head.Head[:])
 	if len(l.chunks) == 0 {
 		l.chunks = append(l.chunks, chunk{})
 	}
 	open := &l.chunks[len(l.chunks)-1]
 	before := len(open.bytes)
 	open.bytes = r.appendLine(open.bytes)
-	if len(open.bytes)-before >= maxLine {
+	if len(open.bytes)-before >= maxLineBytes {
 		open.bytes = open.bytes[:before]
 		return false
 	}
-	l.at = Anchor{r.Seq, sha256.Sum256(open.bytes[before:])}
+	l.head = Anchor{r.Seq, sha256.Sum256(open.bytes[before:])}
 	open.bytes = append(open.bytes, '\n')
-	l.pending += len(open.bytes) - before
-	l.size += int64(len(open.bytes) - before)
-	l.room -= int64(len(open.bytes) - before)
+	l.pendingBytes += len(open.bytes) - before
+	l.fileSize += int64(len(open.bytes) - before)
+	l.bytesUntilSpaceCheck -= int64(len(open.bytes) - before)
 	return true
 }
 
 // rotate begins a new file, with an opening record. The caller holds mu.
 func (l *Log) rotate(breakDetail string) {
-	l.chunks = append(l.chunks, chunk{file: filepath.Join(l.cfg.Dir, fileName(l.at.Count+1))})
-	l.size, l.opened = 0, l.at.Count+1
+	l.chunks = append(l.chunks, chunk{newFile: filepath.Join(l.cfg.Dir, fileName(l.head.Count+1))})
+	l.fileSize, l.fileFirstSeq = 0, l.head.Count+1
 	if breakDetail != "" {
-		l.chain(Record{Op: OpBreak, Format: Format, Detail: breakDetail})
+		l.appendToChain(Record{Op: OpChainBreak, Format: FormatVersion, Detail: breakDetail})
 		return
 	}
-	l.chain(Record{Op: OpFile, Format: Format})
+	l.appendToChain(Record{Op: OpFileStart, Format: FormatVersion})
 }
 
 func (l *Log) flush(durable bool) error {
-	err := l.writing.do(l.write)
+	err := l.writeBatcher.do(l.write)
 	if err == nil && durable {
-		err = l.syncing.do(l.sync)
+		err = l.syncBatcher.do(l.sync)
 	}
 	return err
 }
@@ -344,7 +344,7 @@ func (l *Log) write() error {
 	l.mu.Lock()
 	chunks := l.chunks
 	l.chunks = nil
-	failed := l.failed
+	failed := l.fatalErr
 	l.mu.Unlock()
 	if failed != nil {
 		return failed
@@ -354,17 +354,17 @@ func (l *Log) write() error {
 		if err := l.writeChunk(&chunks[i]); err != nil {
 			l.mu.Lock() // keep the rest, in order, for the next attempt
 			l.chunks = append(chunks[i:], l.chunks...)
-			l.pending -= written
-			l.stalled = fmt.Errorf("the audit log cannot be written: %w", err)
-			err = l.stalled
+			l.pendingBytes -= written
+			l.writeErr = fmt.Errorf("the audit log cannot be written: %w", err)
+			err = l.writeErr
 			l.mu.Unlock()
 			return err
 		}
 		written += len(chunks[i].bytes)
 	}
 	l.mu.Lock()
-	l.pending -= written
-	l.stalled = nil
+	l.pendingBytes -= written
+	l.writeErr = nil
 	l.mu.Unlock()
 	return nil
 }
@@ -372,37 +372,37 @@ func (l *Log) write() error {
 func (l *Log) writeChunk(c *chunk) error {
 	// A failed write may have left a part of a line. Remove it, or the next record would continue
 	// that line.
-	if l.half {
-		if err := errors.Join(l.file.Truncate(l.written), seekEnd(l.file)); err != nil {
+	if l.hasPartialWrite {
+		if err := errors.Join(l.file.Truncate(l.writtenBytes), seekEnd(l.file)); err != nil {
 			return err
 		}
-		l.half = false
+		l.hasPartialWrite = false
 	}
-	if c.file != "" {
+	if c.newFile != "" {
 		if l.file != nil {
 			if err := l.file.Sync(); err != nil {
-				return l.fail(err)
+				return l.markSyncFailed(err)
 			}
 		}
-		next, err := os.OpenFile(c.file, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
+		next, err := os.OpenFile(c.newFile, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
 		if err != nil {
 			return err
 		}
 		if err := durable.SyncDir(l.cfg.Dir); err != nil {
-			return errors.Join(err, next.Close(), os.Remove(c.file))
+			return errors.Join(err, next.Close(), os.Remove(c.newFile))
 		}
 		if l.file != nil {
 			if err := l.file.Close(); err != nil {
-				return errors.Join(err, next.Close(), os.Remove(c.file))
+				return errors.Join(err, next.Close(), os.Remove(c.newFile))
 			}
 		}
-		l.file, l.written, c.file = next, 0, ""
+		l.file, l.writtenBytes, c.newFile = next, 0, ""
 	}
 	if _, err := l.file.Write(c.bytes); err != nil {
-		l.half = true
+		l.hasPartialWrite = true
 		return err
 	}
-	l.written += int64(len(c.bytes))
+	l.writtenBytes += int64(len(c.bytes))
 	return nil
 }
 
@@ -410,51 +410,51 @@ func (l *Log) writeChunk(c *chunk) error {
 // that records that need no fsync do not wait for the disk.
 func (l *Log) sync() error {
 	l.syncs.Add(1)
-	l.writing.run.Lock()
+	l.writeBatcher.runMu.Lock()
 	file := l.file
-	l.writing.run.Unlock()
+	l.writeBatcher.runMu.Unlock()
 	// ErrClosed: rotation has closed the file after an fsync.
 	if err := file.Sync(); err != nil && !errors.Is(err, os.ErrClosed) {
-		return l.fail(err)
+		return l.markSyncFailed(err)
 	}
 	// The kernel reports a lost page to only one fsync. If that was the fsync of a rotation, this
 	// one has proved nothing.
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.failed
+	return l.fatalErr
 }
 
-func (l *Log) fail(err error) error {
+func (l *Log) markSyncFailed(err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.failed == nil {
-		l.failed = fmt.Errorf("%w: %w", ErrNotDurable, err)
-		close(l.lost)
+	if l.fatalErr == nil {
+		l.fatalErr = fmt.Errorf("%w: %w", ErrNotDurable, err)
+		close(l.syncFailed)
 	}
-	return l.failed
+	return l.fatalErr
 }
 
 // Anchor calls fsync for everything that was appended before the call, and returns that point.
 func (l *Log) Anchor() (Anchor, error) {
 	l.mu.Lock()
-	at := l.at
+	at := l.head
 	l.mu.Unlock()
 	if err := l.flush(true); err != nil {
 		return Anchor{}, err
 	}
 	l.mu.Lock()
-	l.anchored = max(l.anchored, at.Count)
+	l.anchoredCount = max(l.anchoredCount, at.Count)
 	l.mu.Unlock()
 	return at, nil
 }
 
-// Due returns a channel that delivers when AnchorEvery records were added since the last anchor,
+// AnchorDue returns a channel that delivers when RecordsPerAnchor records were added since the last anchor,
 // and after a break.
-func (l *Log) Due() <-chan struct{} { return l.due }
+func (l *Log) AnchorDue() <-chan struct{} { return l.anchorDue }
 
 func (l *Log) requestAnchor() {
 	select {
-	case l.due <- struct{}{}:
+	case l.anchorDue <- struct{}{}:
 	default:
 	}
 }
@@ -463,48 +463,48 @@ func (l *Log) requestAnchor() {
 func (l *Log) Count() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.at.Count
+	return l.head.Count
 }
 
 // Err returns the reason why the log accepts no records now, or nil. The error is permanent, or it
-// is that of the last attempt, which Retry and the next record repeat. Err never waits for the disk.
+// is that of the last attempt, which RetryWrites and the next record repeat. Err never waits for the disk.
 func (l *Log) Err() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if err := cmp.Or(l.failed, l.stalled, l.noRoom); err != nil {
+	if err := cmp.Or(l.fatalErr, l.writeErr, l.diskFullErr); err != nil {
 		return err
 	}
-	if max(l.writing.running(), l.syncing.running()) > hangTimeout {
+	if max(l.writeBatcher.elapsed(), l.syncBatcher.elapsed()) > hangTimeout {
 		return fmt.Errorf("the audit log cannot be written: its disk has not responded for %s", hangTimeout)
 	}
 	return nil
 }
 
-// Lost returns a channel that is closed when an fsync has failed. Then the log permanently refuses
+// SyncFailed returns a channel that is closed when an fsync has failed. Then the log permanently refuses
 // all records, with ErrNotDurable.
-func (l *Log) Lost() <-chan struct{} { return l.lost }
+func (l *Log) SyncFailed() <-chan struct{} { return l.syncFailed }
 
-// begunAnew begins the detail of a break after which nothing of the previous log is left.
-const begunAnew = "begun anew"
+// newLogDetailPrefix begins the detail of a break after which nothing of the previous log is left.
+const newLogDetailPrefix = "begun anew"
 
 // Reconcile compares the log with the anchor that the cluster has for it. If the log does not
 // contain that point, it was cut, replaced or lost. Then ok is false, and a new file begins with an
-// OpBreak record that describes the break. Its count continues after the anchor. Verify reports the
+// OpChainBreak record that describes the break. Its count continues after the anchor. Verify reports the
 // break from then on.
 func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
 	if anchor.Count == 0 {
 		return true, nil
 	}
-	found, err := contains(l.cfg.Dir, anchor)
+	found, err := containsAnchor(l.cfg.Dir, anchor)
 	if err != nil || found {
 		return found, err
 	}
 	l.mu.Lock()
-	had := l.at
-	l.at.Count = max(l.at.Count, anchor.Count)
+	had := l.head
+	l.head.Count = max(l.head.Count, anchor.Count)
 	detail := fmt.Sprintf("the chain of this log did not lead to the cluster's anchor %s; it ended at %s", anchor, had)
-	if l.begun {
-		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here", begunAnew, anchor)
+	if l.isNew {
+		detail = fmt.Sprintf("%s after the cluster's anchor %s: the previous log was not here", newLogDetailPrefix, anchor)
 	}
 	l.rotate(detail)
 	l.requestAnchor() // until the next anchor, a restart would record the break again
@@ -516,35 +516,35 @@ func (l *Log) Reconcile(anchor Anchor) (ok bool, err error) {
 func (l *Log) Close() error {
 	err := l.flush(true)
 	l.mu.Lock()
-	if l.failed == nil {
-		l.failed = errors.New("the audit log is closed")
+	if l.fatalErr == nil {
+		l.fatalErr = errors.New("the audit log is closed")
 	}
 	l.mu.Unlock()
-	l.writing.run.Lock()
-	defer l.writing.run.Unlock()
-	return errors.Join(err, l.file.Close(), l.lock.Close())
+	l.writeBatcher.runMu.Lock()
+	defer l.writeBatcher.runMu.Unlock()
+	return errors.Join(err, l.file.Close(), l.dirLock.Close())
 }
 
 // coalescer lets concurrent callers share one run of a function.
 type coalescer struct {
-	run  sync.Mutex // held during a run
-	mu   sync.Mutex // guards next and began
-	next *round
-	// began is the start of the current run; zero between runs.
-	began time.Time
+	runMu sync.Mutex // held during a run
+	mu    sync.Mutex // guards next and began
+	next  *coalescedCall
+	// startedAt is the start of the current run; zero between runs.
+	startedAt time.Time
 }
 
-// running returns how long the current run has taken so far, or 0.
-func (c *coalescer) running() time.Duration {
+// elapsed returns how long the current run has taken so far, or 0.
+func (c *coalescer) elapsed() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.began.IsZero() {
+	if c.startedAt.IsZero() {
 		return 0
 	}
-	return time.Since(c.began)
+	return time.Since(c.startedAt)
 }
 
-type round struct {
+type coalescedCall struct {
 	done chan struct{}
 	err  error
 }
@@ -557,18 +557,18 @@ func (c *coalescer) do(f func() error) error {
 		<-r.done
 		return r.err
 	}
-	r := &round{done: make(chan struct{})}
+	r := &coalescedCall{done: make(chan struct{})}
 	c.next = r
 	c.mu.Unlock()
 
-	c.run.Lock() // while this waits, other callers join r
-	defer c.run.Unlock()
+	c.runMu.Lock() // while this waits, other callers join r
+	defer c.runMu.Unlock()
 	c.mu.Lock()
-	c.next, c.began = nil, time.Now()
+	c.next, c.startedAt = nil, time.Now()
 	c.mu.Unlock()
 	r.err = f()
 	c.mu.Lock()
-	c.began = time.Time{}
+	c.startedAt = time.Time{}
 	c.mu.Unlock()
 	close(r.done)
 	return r.err

@@ -15,24 +15,24 @@ import (
 // An anchor is due after each 1024 records since the last one, not earlier and not twice.
 func TestAnchorsAreDue(t *testing.T) {
 	t.Parallel()
-	log := open(t, t.TempDir(), 0)
+	log := openLog(t, t.TempDir(), 0)
 	due := func() bool {
 		select {
-		case <-log.Due():
+		case <-log.AnchorDue():
 			return true
 		default:
 			return false
 		}
 	}
 	for range 2 {
-		since := anchored(t, log)
-		for log.Count() < since.Count+audit.AnchorEvery-1 {
-			fill(t, log, 1)
+		since := takeAnchor(t, log)
+		for log.Count() < since.Count+audit.RecordsPerAnchor-1 {
+			appendRecords(t, log, 1)
 		}
 		if due() {
 			t.Errorf("due after %d records", log.Count()-since.Count)
 		}
-		fill(t, log, 1)
+		appendRecords(t, log, 1)
 		if !due() || due() {
 			t.Errorf("not due once after %d records", log.Count()-since.Count)
 		}
@@ -43,10 +43,10 @@ func TestAnchorsAreDue(t *testing.T) {
 func TestRefusedRecordsAreCounted(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "audit")
-	log := open(t, dir, 0)
-	fill(t, log, 3)
-	if log.Failures() != 0 || log.Err() != nil {
-		t.Error(log.Failures(), log.Err())
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 3)
+	if log.FailureCount() != 0 || log.Err() != nil {
+		t.Error(log.FailureCount(), log.Err())
 	}
 	log.Close()
 	for range 3 {
@@ -54,29 +54,29 @@ func TestRefusedRecordsAreCounted(t *testing.T) {
 			t.Error("a closed log took a record")
 		}
 	}
-	if log.Failures() != 3 || log.Err() == nil {
-		t.Errorf("%d failures; %v", log.Failures(), log.Err())
+	if log.FailureCount() != 3 || log.Err() == nil {
+		t.Errorf("%d failures; %v", log.FailureCount(), log.Err())
 	}
 	if _, err := log.Anchor(); err == nil {
 		t.Error("a closed log gave an anchor")
 	}
-	for path, want := range map[string]os.FileMode{dir: 0o700, files(t, dir)[0]: 0o600} {
+	for path, want := range map[string]os.FileMode{dir: 0o700, logFiles(t, dir)[0]: 0o600} {
 		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != want {
 			t.Errorf("%s: %v, %v", path, info.Mode(), err)
 		}
 	}
 	// The lock ended with the log.
-	open(t, dir, 0)
+	openLog(t, dir, 0)
 }
 
 // The cluster's anchor may be any record of the log, also the first or the last one of a file.
 func TestReconcileWithEachRecord(t *testing.T) {
 	t.Parallel()
-	log := open(t, t.TempDir(), 600)
-	anchors := []audit.Anchor{anchored(t, log)}
+	log := openLog(t, t.TempDir(), 600)
+	anchors := []audit.Anchor{takeAnchor(t, log)}
 	for range 10 {
-		fill(t, log, 1)
-		anchors = append(anchors, anchored(t, log))
+		appendRecords(t, log, 1)
+		anchors = append(anchors, takeAnchor(t, log))
 	}
 	for _, a := range anchors {
 		if ok, err := log.Reconcile(a); !ok || err != nil {
@@ -89,14 +89,14 @@ func TestReconcileWithEachRecord(t *testing.T) {
 func TestReconcileWithoutAnAnchor(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 0)
-	fill(t, log, 3)
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 3)
 	if ok, err := log.Reconcile(audit.Anchor{}); !ok || err != nil || log.Count() != 4 {
 		t.Error(ok, err, log.Count())
 	}
 	// An anchor is compared only with files that can be read.
-	anchor := anchored(t, log)
-	if err := os.Rename(files(t, dir)[0], filepath.Join(dir, "away")); err != nil {
+	anchor := takeAnchor(t, log)
+	if err := os.Rename(logFiles(t, dir)[0], filepath.Join(dir, "away")); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.Symlink("none", filepath.Join(dir, "audit-00000000000000000001.jsonl")); err != nil {
@@ -113,12 +113,12 @@ func TestOpenThatCannotResume(t *testing.T) {
 	t.Parallel()
 	for _, obstacle := range []string{"the last file", "the copy"} {
 		dir := t.TempDir()
-		log := open(t, dir, 0)
-		fill(t, log, 3)
+		log := openLog(t, dir, 0)
+		appendRecords(t, log, 3)
 		log.Close()
-		path, broken := files(t, dir)[0], filepath.Join(dir, "audit-00000000000000000005.jsonl")
+		path, broken := logFiles(t, dir)[0], filepath.Join(dir, "audit-00000000000000000005.jsonl")
 		var before []byte
-		edit(t, path, func(b []byte) []byte {
+		editFile(t, path, func(b []byte) []byte {
 			if obstacle == "the copy" {
 				broken = fmt.Sprintf("%s.torn-at-%d", path, len(b))
 				b = append(append(b, make([]byte, 4096)...), "behind the hole\n"...)
@@ -138,7 +138,7 @@ func TestOpenThatCannotResume(t *testing.T) {
 		if err := os.Remove(broken); err != nil {
 			t.Fatal(err)
 		}
-		if log = open(t, dir, 0); log.Count() != 4 {
+		if log = openLog(t, dir, 0); log.Count() != 4 {
 			t.Errorf("%s: %d records", obstacle, log.Count())
 		}
 	}
@@ -147,10 +147,10 @@ func TestOpenThatCannotResume(t *testing.T) {
 func TestFileEndsAtItsSizeAfterARestart(t *testing.T) {
 	t.Parallel()
 	for room, want := range []int{2, 1} {
-		dir, text := t.TempDir(), chained(audit.Record{})
-		store(t, dir, 1, text)
-		fill(t, open(t, dir, int64(len(text)+room)), 1)
-		if got := files(t, dir); len(got) != want {
+		dir, text := t.TempDir(), chainedLines(audit.Record{})
+		writeLogFile(t, dir, 1, text)
+		appendRecords(t, openLog(t, dir, int64(len(text)+room)), 1)
+		if got := logFiles(t, dir); len(got) != want {
 			t.Errorf("with room for %d bytes: %q", room, got)
 		}
 	}
@@ -163,9 +163,9 @@ func TestOpenKeepsAFileWithOneBadLine(t *testing.T) {
 		"no record\n", `{"seq":1,"op":"audit.file"}` + "\n", strings.Repeat("x", 64<<10),
 	} {
 		dir := t.TempDir()
-		path := store(t, dir, 1, text)
+		path := writeLogFile(t, dir, 1, text)
 		_, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1"})
-		if !errors.Is(err, audit.ErrDamaged) || string(contents(t, dir)[path]) != text {
+		if !errors.Is(err, audit.ErrDamaged) || string(readAllFiles(t, dir)[path]) != text {
 			t.Errorf("%.40q: %v", text, err)
 		}
 	}
@@ -174,8 +174,8 @@ func TestOpenKeepsAFileWithOneBadLine(t *testing.T) {
 func TestReconcileWithoutTheAnchoredFile(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	store(t, dir, 5, chained(audit.Record{Seq: 5}))
-	log := open(t, dir, 0)
+	writeLogFile(t, dir, 5, chainedLines(audit.Record{Seq: 5}))
+	log := openLog(t, dir, 0)
 	if ok, err := log.Reconcile(audit.Anchor{Count: 1}); ok || err != nil || log.Count() != 6 {
 		t.Error("without the file:", ok, err, log.Count())
 	}
@@ -190,12 +190,12 @@ func TestReconcileWithoutTheAnchoredFile(t *testing.T) {
 func TestNoFileStaysOpen(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	store(t, dir, 1, chained(audit.Record{})+"\x00\n")
-	log := open(t, dir, 1)
-	fill(t, log, 1)
-	found(t, dir, audit.Query{})
-	unfinished(t, dir, 3)
-	copies(t, dir, 1)
+	writeLogFile(t, dir, 1, chainedLines(audit.Record{})+"\x00\n")
+	log := openLog(t, dir, 1)
+	appendRecords(t, log, 1)
+	anchorFound(t, dir, audit.Query{})
+	describeUnfinished(t, dir, 3)
+	archivedCopies(t, dir, 1)
 	verify(t, dir, nil)
 	log.Close()
 	links, _ := filepath.Glob("/proc/self/fd/*")

@@ -6,12 +6,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// checkEvery is the largest number of bytes that the log writes between two checks of the free space.
-const checkEvery = 256 << 10
+// spaceCheckBytes is the largest number of bytes that the log writes between two checks of the free space.
+const spaceCheckBytes = 256 << 10
 
-// checkSpace compares the free space with Config.Reserve, and notes how much may be written.
+// checkSpace compares the free space with Config.ReservedBytes, and notes how much may be written.
 func (l *Log) checkSpace() (err error) {
-	reserve, room := l.cfg.Reserve(), int64(checkEvery)
+	reserve, room := l.cfg.ReservedBytes(), int64(spaceCheckBytes)
 	// A file system that reports no sizes has no reserve. If it is broken, the write fails.
 	var fs unix.Statfs_t
 	if reserve > 0 && unix.Statfs(l.cfg.Dir, &fs) == nil && fs.Blocks > 0 {
@@ -23,15 +23,15 @@ func (l *Log) checkSpace() (err error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.room, l.noRoom = room, err
+	l.bytesUntilSpaceCheck, l.diskFullErr = room, err
 	return err
 }
 
-// Retry tests whether a log that refuses records accepts them again, and so updates Err. A peer that
+// RetryWrites tests whether a log that refuses records accepts them again, and so updates Err. A peer that
 // is not ready gets no request whose record would test that.
-func (l *Log) Retry() {
+func (l *Log) RetryWrites() {
 	l.mu.Lock()
-	stalled, noRoom := l.stalled != nil, l.noRoom != nil
+	stalled, noRoom := l.writeErr != nil, l.diskFullErr != nil
 	l.mu.Unlock()
 	if stalled {
 		_ = l.flush(false)

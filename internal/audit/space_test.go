@@ -9,23 +9,23 @@ import (
 )
 
 // The log leaves the reserve alone, except for outcomes. It opens even then, and recovers by itself.
-func TestReserve(t *testing.T) {
+func TestLogKeepsDiskReserveFree(t *testing.T) {
 	t.Parallel()
 	reserve := int64(math.MaxInt64)
-	log, err := audit.Open(audit.Config{Dir: t.TempDir(), Peer: "nexus-1", Reserve: func() int64 { return reserve }})
+	log, err := audit.Open(audit.Config{Dir: t.TempDir(), Peer: "nexus-1", ReservedBytes: func() int64 { return reserve }})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer log.Close()
 	err = log.Append(audit.Record{Phase: audit.PhaseIntent}, true)
-	if err == nil || errors.Is(err, audit.ErrDelayed) || log.Err() == nil || log.Count() != 1 {
+	if err == nil || errors.Is(err, audit.ErrWriteDeferred) || log.Err() == nil || log.Count() != 1 {
 		t.Fatalf("%d records; %v; %v", log.Count(), err, log.Err())
 	}
 	if err := log.Append(audit.Record{Phase: audit.PhaseOutcome}, true); err != nil || log.Err() == nil {
 		t.Errorf("an outcome: %v; %v", err, log.Err())
 	}
 	reserve = 1
-	if log.Retry(); log.Err() != nil {
+	if log.RetryWrites(); log.Err() != nil {
 		t.Fatal(log.Err())
 	}
 	reserve = math.MaxInt64
@@ -40,11 +40,11 @@ func TestReserve(t *testing.T) {
 func TestRotateClosesOnlyFilesWithRecords(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 0)
+	log := openLog(t, dir, 0)
 	for _, step := range []struct{ records, files int }{{0, 1}, {2, 2}, {0, 2}, {1, 3}} {
-		fill(t, log, step.records)
-		if err := log.Rotate(); err != nil || len(files(t, dir)) != step.files {
-			t.Fatalf("%+v: %v, %v", step, files(t, dir), err)
+		appendRecords(t, log, step.records)
+		if err := log.Rotate(); err != nil || len(logFiles(t, dir)) != step.files {
+			t.Fatalf("%+v: %v, %v", step, logFiles(t, dir), err)
 		}
 	}
 	if report, err := audit.Verify(dir, nil); err != nil || len(report.Findings) > 0 {

@@ -20,7 +20,7 @@ func TestNoFsyncCountsAfterAFailedOne(t *testing.T) {
 	}
 	defer l.Close()
 	lost := errors.New("a page was lost")
-	l.fail(lost)
+	l.markSyncFailed(lost)
 	if err := l.sync(); !errors.Is(err, lost) {
 		t.Fatalf("an fsync after a failed one answered %v", err)
 	}
@@ -28,7 +28,7 @@ func TestNoFsyncCountsAfterAFailedOne(t *testing.T) {
 
 // A disk may refuse all changes for a while, even the removal of a partial record. The log
 // continues when the disk works again.
-func TestWritesGoOnAfterAReadOnlySpell(t *testing.T) {
+func TestWritesResumeAfterReadOnlyPeriod(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	l, err := Open(Config{Dir: dir, Peer: "nexus-1"})
@@ -64,8 +64,8 @@ func TestWritesGoOnAfterAReadOnlySpell(t *testing.T) {
 	}
 }
 
-// unsyncable gives l a file that accepts writes but no fsync.
-func unsyncable(t *testing.T, l *Log) {
+// breakFsync gives l a file that accepts writes but no fsync.
+func breakFsync(t *testing.T, l *Log) {
 	t.Helper()
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -90,11 +90,11 @@ func unsyncable(t *testing.T, l *Log) {
 func TestNothingCountsAsDurableWithoutAnFsync(t *testing.T) {
 	t.Parallel()
 	for name, fileBytes := range map[string]int64{"a durable record": 0, "the next file": 1} {
-		l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", FileBytes: fileBytes})
+		l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", MaxFileBytes: fileBytes})
 		if err != nil {
 			t.Fatal(err)
 		}
-		unsyncable(t, l)
+		breakFsync(t, l)
 		if err := l.Append(Record{Op: "read"}, fileBytes == 0); !errors.Is(err, ErrNotDurable) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -129,7 +129,7 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 	}
 	callers.Wait()
 	kept := l.Count()
-	if kept > 1+maxPending/size {
+	if kept > 1+maxPendingBytes/size {
 		t.Errorf("%d records wait", kept)
 	}
 	l.file.Close()
@@ -142,10 +142,10 @@ func TestWaitingRecordsAreBounded(t *testing.T) {
 	}
 }
 
-// opened returns a new log, which ends with the test.
-func opened(t *testing.T, fileBytes int64) *Log {
+// openTempLog returns a new log, which ends with the test.
+func openTempLog(t *testing.T, fileBytes int64) *Log {
 	t.Helper()
-	l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", FileBytes: fileBytes})
+	l, err := Open(Config{Dir: t.TempDir(), Peer: "nexus-1", MaxFileBytes: fileBytes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -160,10 +160,10 @@ func TestFailedFsyncEndsTheLog(t *testing.T) {
 		"Reconcile": func(l *Log) error { _, err := l.Reconcile(Anchor{Count: 1}); return err },
 		"Close":     (*Log).Close,
 	} {
-		l := opened(t, 0)
-		unsyncable(t, l)
-		if err := l.Append(Record{}, false); err != nil || l.Syncs() != 1 {
-			t.Fatalf("%d fsyncs, want only that of Open: %v", l.Syncs(), err)
+		l := openTempLog(t, 0)
+		breakFsync(t, l)
+		if err := l.Append(Record{}, false); err != nil || l.SyncCount() != 1 {
+			t.Fatalf("%d fsyncs, want only that of Open: %v", l.SyncCount(), err)
 		}
 		first := do(l)
 		count := l.Count()
@@ -173,7 +173,7 @@ func TestFailedFsyncEndsTheLog(t *testing.T) {
 			}
 		}
 		select {
-		case <-l.Lost():
+		case <-l.SyncFailed():
 		default:
 			t.Errorf("%s: the loss is not signalled", name)
 		}
@@ -183,7 +183,7 @@ func TestFailedFsyncEndsTheLog(t *testing.T) {
 // A rotation may close the file of a concurrent fsync. It has made that file durable itself.
 func TestFsyncOfARotatedFileSucceeds(t *testing.T) {
 	t.Parallel()
-	l := opened(t, 1)
+	l := openTempLog(t, 1)
 	previous := l.file
 	if err := l.Append(Record{}, false); err != nil {
 		t.Fatal(err)
@@ -198,17 +198,17 @@ func TestFsyncOfARotatedFileSucceeds(t *testing.T) {
 // A write fills one file and cannot create the next. Only the rest waits, and is written once.
 func TestWriteThatFailsBetweenFiles(t *testing.T) {
 	t.Parallel()
-	l := opened(t, 1)
+	l := openTempLog(t, 1)
 	taken := filepath.Join(l.cfg.Dir, fileName(3))
 	if err := os.WriteFile(taken, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	l.chain(Record{Op: "of a concurrent caller"})
+	l.appendToChain(Record{Op: "of a concurrent caller"})
 	if err := l.Append(Record{}, false); !errors.Is(err, os.ErrExist) {
 		t.Fatal(err)
 	}
-	if err := errors.Join(os.Remove(taken), l.Close()); err != nil || l.pending != 0 {
-		t.Errorf("%d bytes still wait: %v", l.pending, err)
+	if err := errors.Join(os.Remove(taken), l.Close()); err != nil || l.pendingBytes != 0 {
+		t.Errorf("%d bytes still wait: %v", l.pendingBytes, err)
 	}
 	if r, err := Verify(l.cfg.Dir, nil); err != nil || len(r.Findings) > 0 || r.Records != 4 {
 		t.Errorf("%+v, %v", r, err)
@@ -217,7 +217,7 @@ func TestWriteThatFailsBetweenFiles(t *testing.T) {
 
 func TestRewriteReportsItsFailures(t *testing.T) {
 	t.Parallel()
-	path := opened(t, 0).file.Name()
+	path := openTempLog(t, 0).file.Name()
 	for _, mode := range []int{os.O_RDWR, os.O_RDONLY, os.O_WRONLY} {
 		file, err := os.OpenFile(path, mode, 0)
 		if err != nil {
@@ -226,7 +226,7 @@ func TestRewriteReportsItsFailures(t *testing.T) {
 		if err := rewrite(file, 1); (err == nil) != (mode == os.O_RDWR) {
 			t.Errorf("mode %d: %v", mode, err)
 		}
-		if mode == os.O_WRONLY && setAside(file, 0) == nil {
+		if mode == os.O_WRONLY && saveTornTail(file, 0) == nil {
 			t.Error("unreadable records count as set aside")
 		}
 		file.Close()

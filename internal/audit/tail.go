@@ -12,10 +12,10 @@ import (
 // Tail reads the records of a log as they are written. It reads the files, so a slow reader costs the
 // log neither time nor memory. Only Lag is safe for concurrent use.
 type Tail struct {
-	log    *Log
-	path   string
-	offset int64         // of the next line in the file
-	read   atomic.Uint64 // number of the last record that was passed on
+	log     *Log
+	path    string
+	offset  int64         // of the next line in the file
+	lastSeq atomic.Uint64 // number of the last record that was passed on
 }
 
 // Tail returns a Tail that begins after the records that the log has now.
@@ -24,16 +24,16 @@ func (l *Log) Tail() (*Tail, error) {
 		return nil, err
 	}
 	t := &Tail{log: l}
-	t.read.Store(l.Count())
-	l.writing.run.Lock()
-	defer l.writing.run.Unlock()
-	t.path, t.offset = l.file.Name(), l.written
+	t.lastSeq.Store(l.Count())
+	l.writeBatcher.runMu.Lock()
+	defer l.writeBatcher.runMu.Unlock()
+	t.path, t.offset = l.file.Name(), l.writtenBytes
 	return t, nil
 }
 
 // Lag returns the number of records that Read has not passed on yet.
 func (t *Tail) Lag() uint64 {
-	read := t.read.Load()
+	read := t.lastSeq.Load()
 	return max(t.log.Count(), read) - read
 }
 
@@ -57,12 +57,12 @@ func (t *Tail) Read(use func(line []byte) error) error {
 // nextFile returns the path of the file after the current one, or "".
 func (t *Tail) nextFile() (string, error) {
 	t.log.mu.Lock()
-	newest := fileName(t.log.opened)
+	newest := fileName(t.log.fileFirstSeq)
 	t.log.mu.Unlock()
 	if filepath.Base(t.path) == newest {
 		return "", nil
 	}
-	files, err := list(t.log.cfg.Dir)
+	files, err := listFiles(t.log.cfg.Dir)
 	if i := slices.IndexFunc(files, func(path string) bool { return path > t.path }); i >= 0 {
 		return files[i], nil
 	}
@@ -79,7 +79,7 @@ func (t *Tail) readFile(use func(line []byte) error) error {
 	}
 	defer file.Close()
 	var refused error
-	err = eachLine(io.NewSectionReader(file, t.offset, 1<<62), func(_ int, line []byte, whole bool) bool {
+	err = forEachLine(io.NewSectionReader(file, t.offset, 1<<62), func(_ int, line []byte, whole bool) bool {
 		if !whole { // the log is writing this line
 			return false
 		}
@@ -87,8 +87,8 @@ func (t *Tail) readFile(use func(line []byte) error) error {
 			return false
 		}
 		t.offset += int64(len(line)) + 1
-		if seq, ok := seqOf(line); ok {
-			t.read.Store(seq)
+		if seq, ok := parseSeq(line); ok {
+			t.lastSeq.Store(seq)
 		}
 		return true
 	})

@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// Unfinished is a change that has fewer outcomes than intents in the log.
-type Unfinished struct {
-	Intents  []Record // one for each object, in the order of the change
-	Outcomes int
+// UnfinishedWrite is a change that has fewer outcomes than intents in the log.
+type UnfinishedWrite struct {
+	Intents      []Record // one for each object, in the order of the change
+	OutcomeCount int
 }
 
 // Bounds of the search for unfinished changes. A change stays unfinished while its peer has no quorum,
@@ -20,21 +20,21 @@ const (
 	lookBackBytes = DefaultFileBytes
 )
 
-// FindUnfinished returns the changes that the first count records of the log in dir leave unfinished.
+// FindUnfinishedWrites returns the changes that the first count records of the log in dir leave unfinished.
 // It reads only the last files. The log may be in use.
-func FindUnfinished(dir string, count uint64) ([]Unfinished, error) {
-	files, err := list(dir)
+func FindUnfinishedWrites(dir string, count uint64) ([]UnfinishedWrite, error) {
+	files, err := listFiles(dir)
 	if err != nil || len(files) == 0 {
 		return nil, err
 	}
 	from := len(files) - 1
-	last, err := firstRecord(files[from])
+	last, err := readFirstRecord(files[from])
 	if err != nil {
 		return nil, err
 	}
 	for size := int64(0); from > 0 && size < lookBackBytes; {
 		from--
-		r, err := firstRecord(files[from])
+		r, err := readFirstRecord(files[from])
 		if err != nil {
 			return nil, err
 		}
@@ -46,35 +46,35 @@ func FindUnfinished(dir string, count uint64) ([]Unfinished, error) {
 			break
 		}
 	}
-	open := map[string]*Unfinished{}
+	open := map[string]*UnfinishedWrite{}
 	for _, path := range files[from:] {
-		if err := follow(path, count, open); err != nil {
+		if err := trackUnfinished(path, count, open); err != nil {
 			return nil, err
 		}
 	}
-	found := make([]Unfinished, 0, len(open))
+	found := make([]UnfinishedWrite, 0, len(open))
 	for _, u := range open {
 		found = append(found, *u)
 	}
-	slices.SortFunc(found, func(a, b Unfinished) int { return int(a.Intents[0].Seq) - int(b.Intents[0].Seq) })
+	slices.SortFunc(found, func(a, b UnfinishedWrite) int { return int(a.Intents[0].Seq) - int(b.Intents[0].Seq) })
 	return found, nil
 }
 
-// follow updates the unfinished changes, by request, with the records of one file.
-func follow(path string, count uint64, open map[string]*Unfinished) error {
+// trackUnfinished updates the unfinished changes, by request, with the records of one file.
+func trackUnfinished(path string, count uint64, open map[string]*UnfinishedWrite) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	return eachLine(file, func(_ int, line []byte, whole bool) bool {
+	return forEachLine(file, func(_ int, line []byte, whole bool) bool {
 		var r Record
 		if !whole || json.Unmarshal(line, &r) != nil || r.Seq > count {
 			return false
 		}
 		// Changes without a write id have one object each. Those of the peer itself share request ids.
-		key := r.Request
-		if r.Write == "" && open[key] == nil {
+		key := r.RequestID
+		if r.WriteID == "" && open[key] == nil {
 			key += " " + r.Op
 		}
 		u := open[key]
@@ -82,9 +82,9 @@ func follow(path string, count uint64, open map[string]*Unfinished) error {
 		case r.Phase == PhaseIntent && u != nil:
 			u.Intents = append(u.Intents, r)
 		case r.Phase == PhaseIntent:
-			open[key] = &Unfinished{Intents: []Record{r}}
+			open[key] = &UnfinishedWrite{Intents: []Record{r}}
 		case r.Phase == PhaseOutcome && u != nil:
-			if u.Outcomes++; u.Outcomes == len(u.Intents) {
+			if u.OutcomeCount++; u.OutcomeCount == len(u.Intents) {
 				delete(open, key)
 			}
 		}

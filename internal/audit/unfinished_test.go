@@ -13,16 +13,16 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
-// unfinished describes each unfinished change as "request:outcomes/intents".
-func unfinished(t *testing.T, dir string, count uint64) string {
+// describeUnfinished describes each unfinished change as "request:outcomes/intents".
+func describeUnfinished(t *testing.T, dir string, count uint64) string {
 	t.Helper()
-	found, err := audit.FindUnfinished(dir, count)
+	found, err := audit.FindUnfinishedWrites(dir, count)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var list []string
 	for _, u := range found {
-		list = append(list, fmt.Sprintf("%s:%d/%d", u.Intents[0].Request, u.Outcomes, len(u.Intents)))
+		list = append(list, fmt.Sprintf("%s:%d/%d", u.Intents[0].RequestID, u.OutcomeCount, len(u.Intents)))
 	}
 	return strings.Join(list, " ")
 }
@@ -33,10 +33,10 @@ func TestUnfinishedChanges(t *testing.T) {
 	t.Parallel()
 	for _, fileBytes := range []int64{0, 1} {
 		dir := t.TempDir()
-		if got := unfinished(t, dir, 0); got != "" {
+		if got := describeUnfinished(t, dir, 0); got != "" {
 			t.Errorf("without files: %q", got)
 		}
-		log := open(t, dir, fileBytes)
+		log := openLog(t, dir, fileBytes)
 		after := map[uint64]string{}
 		for _, step := range []struct{ request, phase, write, want string }{
 			{"b", audit.PhaseIntent, "1", "b:0/1"},
@@ -51,19 +51,19 @@ func TestUnfinishedChanges(t *testing.T) {
 			{"b", audit.PhaseOutcome, "", "a:0/1"},
 			{"a", audit.PhaseOutcome, "", ""},
 		} {
-			if err := log.Append(audit.Record{Op: "secret.put", Request: step.request, Phase: step.phase, Write: step.write}, false); err != nil {
+			if err := log.Append(audit.Record{Op: "secret.put", RequestID: step.request, Phase: step.phase, WriteID: step.write}, false); err != nil {
 				t.Fatal(err)
 			}
 			after[log.Count()] = step.want
 		}
 		for count, want := range after {
-			if got := unfinished(t, dir, count); got != want {
+			if got := describeUnfinished(t, dir, count); got != want {
 				t.Errorf("after record %d: %q, want %q", count, got, want)
 			}
 		}
-		all := files(t, dir)
-		edit(t, all[len(all)-1], func(b []byte) []byte { return b[:len(b)-1] })
-		if got := unfinished(t, dir, log.Count()); got != "a:0/1" {
+		all := logFiles(t, dir)
+		editFile(t, all[len(all)-1], func(b []byte) []byte { return b[:len(b)-1] })
+		if got := describeUnfinished(t, dir, log.Count()); got != "a:0/1" {
 			t.Errorf("with a torn last outcome: %q", got)
 		}
 	}
@@ -73,18 +73,18 @@ func TestUnfinishedChanges(t *testing.T) {
 func TestUnfinishedChangesAreRecent(t *testing.T) {
 	t.Parallel()
 	dir, now := t.TempDir(), time.Now()
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", FileBytes: 1, Now: func() time.Time { return now }})
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 1, Now: func() time.Time { return now }})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer log.Close()
 	for _, request := range []string{"a", "b", "c", "d"} {
 		now = now.Add(7 * 24 * time.Hour)
-		if err := log.Append(audit.Record{Request: request, Phase: audit.PhaseIntent, Write: request}, false); err != nil {
+		if err := log.Append(audit.Record{RequestID: request, Phase: audit.PhaseIntent, WriteID: request}, false); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got := unfinished(t, dir, log.Count()); got != "b:0/1 c:0/1 d:0/1" {
+	if got := describeUnfinished(t, dir, log.Count()); got != "b:0/1 c:0/1 d:0/1" {
 		t.Error(got)
 	}
 }
@@ -99,10 +99,10 @@ func TestUnreadableLogIsAnError(t *testing.T) {
 	}
 	for _, dir := range []string{dangling, filepath.Join(dangling, "none")} {
 		errs := map[string]error{}
-		_, errs["FindUnfinished"] = audit.FindUnfinished(dir, 1)
+		_, errs["FindUnfinished"] = audit.FindUnfinishedWrites(dir, 1)
 		_, errs["Find"] = audit.Find(t.Context(), dir, audit.Query{})
-		_, errs["Closed"] = audit.Closed(dir)
-		_, _, errs["Span"] = audit.Span(filepath.Join(dir, name))
+		_, errs["Closed"] = audit.ListClosedFiles(dir)
+		_, _, errs["Span"] = audit.RecordRange(filepath.Join(dir, name))
 		for reader, err := range errs {
 			if !errors.Is(err, os.ErrNotExist) {
 				t.Errorf("%s of %s: %v", reader, dir, err)
@@ -117,7 +117,7 @@ func TestFailedReadIsAnError(t *testing.T) {
 	for broken := range uint64(3) {
 		dir := t.TempDir()
 		for i := range uint64(3) {
-			path := store(t, dir, i+1, chained(audit.Record{Seq: i + 1}))
+			path := writeLogFile(t, dir, i+1, chainedLines(audit.Record{Seq: i + 1}))
 			if i != broken {
 				continue
 			}
@@ -126,7 +126,7 @@ func TestFailedReadIsAnError(t *testing.T) {
 			}
 		}
 		errs := map[string]error{}
-		_, errs["FindUnfinished"] = audit.FindUnfinished(dir, 3)
+		_, errs["FindUnfinished"] = audit.FindUnfinishedWrites(dir, 3)
 		_, errs["Find"] = audit.Find(t.Context(), dir, audit.Query{})
 		_, errs["Verify"] = audit.Verify(dir, nil)
 		for reader, err := range errs {

@@ -18,15 +18,15 @@ import (
 	"time"
 )
 
-// maxLine bounds the length of a record with its newline, for writers and readers alike.
-const maxLine = 64 << 10
+// maxLineBytes bounds the length of a record with its newline, for writers and readers alike.
+const maxLineBytes = 64 << 10
 
 // Kinds of findings.
 const (
-	Missing = "missing" // records are missing: a file, a line, or the beginning or end of the log
-	Altered = "altered" // a record or a file differs from what was written
-	Foreign = "foreign" // it belongs to another peer or to another place
-	Broken  = "broken"  // the log contains a record of a break
+	FindingMissing    = "missing" // records are missing: a file, a line, or the beginning or end of the log
+	FindingAltered    = "altered" // a record or a file differs from what was written
+	FindingForeign    = "foreign" // it belongs to another peer or to another place
+	FindingChainBreak = "broken"  // the log contains a record of a break
 )
 
 // Finding is one fault of a log.
@@ -50,9 +50,9 @@ type Report struct {
 	Anchored bool `json:"anchored"`
 	// Refusals in series, which have no record each, and series without a count. Those are still
 	// open, or a crash lost the count.
-	Counted   uint64    `json:"counted"`
-	Uncounted int       `json:"uncounted"`
-	Findings  []Finding `json:"findings"`
+	SeriesDenials uint64    `json:"counted"`
+	OpenSeries    int       `json:"uncounted"`
+	Findings      []Finding `json:"findings"`
 }
 
 // Verify checks the chain of all files in dir. If anchor is not nil, it also checks that the log
@@ -63,23 +63,23 @@ func Verify(dir string, anchor *Anchor) (Report, error) {
 	return v.report, err
 }
 
-type verified struct {
-	report Report
-	first  uint64          // number of the first record
-	ends   map[Anchor]bool // points at which files end
+type verifyResult struct {
+	report   Report
+	firstSeq uint64          // number of the first record
+	fileEnds map[Anchor]bool // points at which files end
 }
 
 // verifyDir is Verify for a log that may continue one of the points in joints.
-func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verified, err error) {
-	files, err := list(dir)
+func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verifyResult, err error) {
+	files, err := listFiles(dir)
 	if err != nil {
 		return v, err
 	}
 	if len(files) == 0 {
 		return v, fmt.Errorf("%s holds no audit files", dir)
 	}
-	c := chain{joints: joints}
-	v.ends = map[Anchor]bool{}
+	c := chainVerifier{validStarts: joints}
+	v.fileEnds = map[Anchor]bool{}
 	seen := false // the anchored record, even behind a gap
 	for _, path := range files {
 		name := filepath.Base(path)
@@ -88,111 +88,111 @@ func verifyDir(dir string, anchor *Anchor, joints map[Anchor]string) (v verified
 			return v, err
 		}
 		if s.records > 0 && fileName(s.first.Seq) != name {
-			c.bad(Foreign, name, "the file's name does not fit its first record: it was renamed or exchanged")
+			c.addFinding(FindingForeign, name, "the file's name does not fit its first record: it was renamed or exchanged")
 		}
-		if s.torn && path != files[len(files)-1] {
-			c.bad(Altered, name, "the last record is incomplete")
+		if s.isTorn && path != files[len(files)-1] {
+			c.addFinding(FindingAltered, name, "the last record is incomplete")
 		}
-		c.add(name, s)
-		if v.first == 0 {
-			v.first = s.first.Seq
+		c.addFile(name, s)
+		if v.firstSeq == 0 {
+			v.firstSeq = s.first.Seq
 		}
-		v.ends[s.last] = true
-		seen = seen || s.anchor == found
+		v.fileEnds[s.last] = true
+		seen = seen || s.anchor == anchorFound
 	}
 	v.report = c.report
 	report := &v.report
 	if anchor != nil && anchor.Count > 0 && !seen {
-		finding := Finding{Kind: Missing, File: filepath.Base(files[len(files)-1]), Detail: fmt.Sprintf("the log ends at record %d, but the cluster saw %d: its tail was cut", report.Count, anchor.Count)}
+		finding := Finding{Kind: FindingMissing, File: filepath.Base(files[len(files)-1]), Detail: fmt.Sprintf("the log ends at record %d, but the cluster saw %d: its tail was cut", report.Count, anchor.Count)}
 		if report.Count >= anchor.Count {
-			finding.Kind, finding.Detail = Altered, fmt.Sprintf("record %d is not the one that the cluster saw: the log was exchanged or rewritten", anchor.Count)
+			finding.Kind, finding.Detail = FindingAltered, fmt.Sprintf("record %d is not the one that the cluster saw: the log was exchanged or rewritten", anchor.Count)
 		}
 		report.Findings = append(report.Findings, finding)
 	}
 	return v, nil
 }
 
-// chain checks that the files of a log continue one another.
-type chain struct {
-	report   Report
-	joints   map[Anchor]string // points, besides the beginning, that the first file may continue
-	heads    map[string]bool   // hashes of the last records of the files so far
-	previous *scan             // file with the highest record so far
-	gap      bool              // a record within the chain is missing or was altered
+// chainVerifier checks that the files of a log continue one another.
+type chainVerifier struct {
+	report      Report
+	validStarts map[Anchor]string // points, besides the beginning, that the first file may continue
+	headHashes  map[string]bool   // hashes of the last records of the files so far
+	previous    *fileScan         // file with the highest record so far
+	hasGap      bool              // a record within the chain is missing or was altered
 }
 
-func (c *chain) bad(kind, name, detail string) {
+func (c *chainVerifier) addFinding(kind, name, detail string) {
 	c.report.Findings = append(c.report.Findings, Finding{kind, name, 1, detail})
-	c.gap = c.gap || kind != Broken && c.previous != nil
+	c.hasGap = c.hasGap || kind != FindingChainBreak && c.previous != nil
 }
 
-func (c *chain) add(name string, s *scan) {
+func (c *chainVerifier) addFile(name string, s *fileScan) {
 	c.report.Files++
 	if s.records > 0 {
-		c.link(name, s)
+		c.checkLink(name, s)
 	} else {
-		c.bad(Missing, name, "the file has no records")
+		c.addFinding(FindingMissing, name, "the file has no records")
 	}
 	c.report.Findings = append(c.report.Findings, s.findings...)
-	c.report.Anchored = c.report.Anchored || s.anchor == found && !s.gapBefore && !c.gap
-	c.gap = c.gap || len(s.findings) > 0
+	c.report.Anchored = c.report.Anchored || s.anchor == anchorFound && !s.hasGapBeforeAnchor && !c.hasGap
+	c.hasGap = c.hasGap || len(s.findings) > 0
 	if s.records == 0 {
 		return
 	}
-	if c.heads == nil {
-		c.heads = map[string]bool{}
+	if c.headHashes == nil {
+		c.headHashes = map[string]bool{}
 	}
-	c.heads[hex.EncodeToString(s.last.Head[:])] = true
+	c.headHashes[hex.EncodeToString(s.last.Head[:])] = true
 	if c.report.Records == 0 {
 		c.report.From, c.report.Peer = s.from, s.peer
 	}
 	c.report.Records += s.records
-	c.report.Counted += s.counted
-	c.report.Uncounted = max(0, c.report.Uncounted+s.series)
+	c.report.SeriesDenials += s.seriesDenials
+	c.report.OpenSeries = max(0, c.report.OpenSeries+s.openSeries)
 	if c.previous == nil || s.last.Count >= c.previous.last.Count {
 		c.report.To, c.report.Count, c.report.Head = s.to, s.last.Count, hex.EncodeToString(s.last.Head[:])
 		c.previous = s
 	}
 }
 
-// link checks that a file continues the ones before it.
-func (c *chain) link(name string, s *scan) {
+// checkLink checks that a file continues the ones before it.
+func (c *chainVerifier) checkLink(name string, s *fileScan) {
 	first, joined, reach := s.first, false, uint64(0)
-	for at := range c.joints {
-		joined = joined || hex.EncodeToString(at.Head[:]) == first.Prev && (at.Count+1 == first.Seq || s.breakDetail != "")
+	for at := range c.validStarts {
+		joined = joined || hex.EncodeToString(at.Head[:]) == first.PrevHash && (at.Count+1 == first.Seq || s.breakDetail != "")
 		if at.Count < first.Seq {
 			reach = max(reach, at.Count)
 		}
 	}
 	switch before := c.previous; {
 	case s.breakDetail != "":
-		c.bad(Broken, name, "the chain was broken here: "+s.breakDetail)
+		c.addFinding(FindingChainBreak, name, "the chain was broken here: "+s.breakDetail)
 		// The break is recorded after the last record that was there. So it must not hide that more
 		// records are missing now.
-		if !joined && !c.heads[first.Prev] && (before == nil || !before.unread) {
-			c.bad(Missing, name, "the record before the break is not the one that was there then: more of the log was cut or edited since")
+		if !joined && !c.headHashes[first.PrevHash] && (before == nil || !before.isUnreadable) {
+			c.addFinding(FindingMissing, name, "the record before the break is not the one that was there then: more of the log was cut or edited since")
 		}
-	case before == nil && first.Seq == 1 && first.Prev == hex.EncodeToString(make([]byte, sha256.Size)), before == nil && joined:
+	case before == nil && first.Seq == 1 && first.PrevHash == hex.EncodeToString(make([]byte, sha256.Size)), before == nil && joined:
 	case before == nil && first.Seq == 1:
-		c.bad(Altered, name, "the first record does not begin a log: it was edited")
+		c.addFinding(FindingAltered, name, "the first record does not begin a log: it was edited")
 	case before == nil && reach+1 == first.Seq:
-		c.bad(Altered, name, fmt.Sprintf("the file does not continue %s: one of them was edited or exchanged", c.at(reach)))
+		c.addFinding(FindingAltered, name, fmt.Sprintf("the file does not continue %s: one of them was edited or exchanged", c.fileEndingAt(reach)))
 	case before == nil:
-		c.bad(Missing, name, fmt.Sprintf("records %d to %d are missing", reach+1, first.Seq-1))
-	case s.peer != before.peer && !before.unread:
-		c.bad(Foreign, name, fmt.Sprintf("the file is of peer %q, the one before of %q", s.peer, before.peer))
+		c.addFinding(FindingMissing, name, fmt.Sprintf("records %d to %d are missing", reach+1, first.Seq-1))
+	case s.peer != before.peer && !before.isUnreadable:
+		c.addFinding(FindingForeign, name, fmt.Sprintf("the file is of peer %q, the one before of %q", s.peer, before.peer))
 	case first.Seq > before.last.Count+1:
-		c.bad(Missing, name, fmt.Sprintf("records %d to %d are missing: the file does not continue the one before it", before.last.Count+1, first.Seq-1))
+		c.addFinding(FindingMissing, name, fmt.Sprintf("records %d to %d are missing: the file does not continue the one before it", before.last.Count+1, first.Seq-1))
 	case first.Seq <= before.last.Count:
-		c.bad(Altered, name, fmt.Sprintf("the file does not continue the one before it, which has records to %d: the log was begun anew, or one of them was edited or exchanged", before.last.Count))
-	case first.Prev != hex.EncodeToString(before.last.Head[:]) && !before.unread:
-		c.bad(Altered, name, "the file does not continue the one before it: one of them was cut, edited or exchanged")
+		c.addFinding(FindingAltered, name, fmt.Sprintf("the file does not continue the one before it, which has records to %d: the log was begun anew, or one of them was edited or exchanged", before.last.Count))
+	case first.PrevHash != hex.EncodeToString(before.last.Head[:]) && !before.isUnreadable:
+		c.addFinding(FindingAltered, name, "the file does not continue the one before it: one of them was cut, edited or exchanged")
 	}
 }
 
-// at returns the name of the copy that ends after so many records.
-func (c *chain) at(count uint64) (name string) {
-	for at, n := range c.joints {
+// fileEndingAt returns the name of the copy that ends after so many records.
+func (c *chainVerifier) fileEndingAt(count uint64) (name string) {
+	for at, n := range c.validStarts {
 		if at.Count == count && n > name {
 			name = n
 		}
@@ -200,10 +200,10 @@ func (c *chain) at(count uint64) (name string) {
 	return name
 }
 
-// unread takes the place of a file that exists but cannot be read.
-func (c *chain) unread(last uint64) {
+// skipUnreadable takes the place of a file that exists but cannot be read.
+func (c *chainVerifier) skipUnreadable(last uint64) {
 	c.report.Files++
-	c.previous = &scan{unread: true, last: Anchor{Count: last}}
+	c.previous = &fileScan{isUnreadable: true, last: Anchor{Count: last}}
 }
 
 // ParseAnchor parses "count:head".
@@ -217,36 +217,36 @@ func ParseAnchor(s string) (Anchor, error) {
 	return Anchor{n, [sha256.Size]byte(raw)}, nil
 }
 
-// scan is the result of reading one file.
-type scan struct {
-	peer        string
-	first       Record
-	last        Anchor
-	records     uint64
-	goodBytes   int64  // length up to the end of the last complete record
-	torn        bool   // an incomplete or damaged line follows
-	hole        bool   // more data follows after that line
-	series      int    // series that begin here, less those that end here
-	counted     uint64 // refusals in the series that end here
-	from, to    time.Time
-	breakDetail string
-	findings    []Finding
-	unread      bool // the file cannot be read; only last.Count is known, from its name
-	anchor      sighting
-	gapBefore   bool // findings precede the anchored record
+// fileScan is the result of reading one file.
+type fileScan struct {
+	peer               string
+	first              Record
+	last               Anchor
+	records            uint64
+	validBytes         int64  // length up to the end of the last complete record
+	isTorn             bool   // an incomplete or damaged line follows
+	hasDataAfterTear   bool   // more data follows after that line
+	openSeries         int    // series that begin here, less those that end here
+	seriesDenials      uint64 // refusals in the series that end here
+	from, to           time.Time
+	breakDetail        string
+	findings           []Finding
+	isUnreadable       bool // the file cannot be read; only last.Count is known, from its name
+	anchor             anchorMatch
+	hasGapBeforeAnchor bool // findings precede the anchored record
 }
 
-// sighting is what a scan has seen of an anchored record.
-type sighting int
+// anchorMatch is what a scan has seen of an anchored record.
+type anchorMatch int
 
 const (
-	unseen sighting = iota
-	found
-	other // a different record has its number
+	anchorNotSeen anchorMatch = iota
+	anchorFound
+	anchorMismatch // a different record has its number
 )
 
 // scanFile is scanLines for a file of a log.
-func scanFile(path string, anchor *Anchor) (*scan, error) {
+func scanFile(path string, anchor *Anchor) (*fileScan, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -261,11 +261,11 @@ func scanFile(path string, anchor *Anchor) (*scan, error) {
 //
 // This tolerates no more than a log that was cut at that place, which the anchor reveals. If anchor
 // is not nil, the scan looks for its record, and so finds it only where it can read the chain.
-func scanLines(name string, from io.Reader, anchor *Anchor) (*scan, error) {
-	s := &scan{}
-	err := eachLine(from, func(n int, line []byte, whole bool) bool {
+func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
+	s := &fileScan{}
+	err := forEachLine(from, func(n int, line []byte, whole bool) bool {
 		if !whole || bytes.IndexByte(line, 0) >= 0 {
-			s.torn, s.hole = true, whole
+			s.isTorn, s.hasDataAfterTear = true, whole
 			return false
 		}
 		var r Record
@@ -273,73 +273,73 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*scan, error) {
 			s.findings = append(s.findings, Finding{kind, name, n, detail})
 		}
 		if err := json.Unmarshal(line, &r); err != nil {
-			bad(Altered, "the line is not a record")
+			bad(FindingAltered, "the line is not a record")
 			return false
 		}
 		if s.records == 0 {
 			s.first, s.peer, s.from = r, r.Peer, r.Time
-			if r.Op == OpBreak {
+			if r.Op == OpChainBreak {
 				s.breakDetail = r.Detail
 			}
-			if r.Op != OpFile && r.Op != OpBreak {
-				bad(Missing, "the file does not begin with its opening record: its head was cut")
+			if r.Op != OpFileStart && r.Op != OpChainBreak {
+				bad(FindingMissing, "the file does not begin with its opening record: its head was cut")
 			}
-			if r.Format > Format {
-				bad(Altered, fmt.Sprintf("the file has format %d, newer than the %d this program knows", r.Format, Format))
+			if r.Format > FormatVersion {
+				bad(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows", r.Format, FormatVersion))
 				return false
 			}
 		} else {
 			if r.Seq != s.last.Count+1 {
-				bad(Missing, fmt.Sprintf("record %d follows record %d: records are missing or out of order", r.Seq, s.last.Count))
+				bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order", r.Seq, s.last.Count))
 			}
-			if r.Prev != hex.EncodeToString(s.last.Head[:]) {
-				bad(Altered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited", r.Seq))
+			if r.PrevHash != hex.EncodeToString(s.last.Head[:]) {
+				bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited", r.Seq))
 			}
 			if r.Peer != s.peer {
-				bad(Foreign, fmt.Sprintf("record %d is of peer %q", r.Seq, r.Peer))
+				bad(FindingForeign, fmt.Sprintf("record %d is of peer %q", r.Seq, r.Peer))
 			}
 		}
 		switch r.Phase {
-		case PhaseSeries:
-			s.series++
-		case PhaseCounted:
-			s.series--
-			s.counted += r.Count
+		case PhaseSeriesStart:
+			s.openSeries++
+		case PhaseSeriesEnd:
+			s.openSeries--
+			s.seriesDenials += r.Count
 		}
 		s.last = Anchor{r.Seq, sha256.Sum256(line)}
-		if anchor != nil && r.Seq == anchor.Count && s.anchor != found {
-			s.anchor, s.gapBefore = other, len(s.findings) > 0
+		if anchor != nil && r.Seq == anchor.Count && s.anchor != anchorFound {
+			s.anchor, s.hasGapBeforeAnchor = anchorMismatch, len(s.findings) > 0
 			if s.last == *anchor {
-				s.anchor = found
+				s.anchor = anchorFound
 			}
 		}
 		s.to = r.Time
 		s.records++
-		s.goodBytes += int64(len(line)) + 1
+		s.validBytes += int64(len(line)) + 1
 		return true
 	})
 	return s, err
 }
 
-// contains reports whether the chain of the log leads to the anchor. It reads only the file that
+// containsAnchor reports whether the chain of the log leads to the anchor. It reads only the file that
 // must have the anchored record, and trusts no record behind a gap in it: a forger who rewrote the
 // middle of a log may have left its real end there. Gaps in older files are for Verify to find.
-func contains(dir string, anchor Anchor) (bool, error) {
-	files, err := list(dir)
+func containsAnchor(dir string, anchor Anchor) (bool, error) {
+	files, err := listFiles(dir)
 	if err != nil {
 		return false, err
 	}
 	for _, path := range slices.Backward(files) {
 		if filepath.Base(path) <= fileName(anchor.Count) {
 			s, err := scanFile(path, &anchor)
-			return err == nil && s.anchor == found && !s.gapBefore, err
+			return err == nil && s.anchor == anchorFound && !s.hasGapBeforeAnchor, err
 		}
 	}
 	return false, nil
 }
 
-func eachLine(from io.Reader, visit func(n int, line []byte, whole bool) (more bool)) error {
-	reader := bufio.NewReaderSize(from, maxLine)
+func forEachLine(from io.Reader, visit func(n int, line []byte, whole bool) (more bool)) error {
+	reader := bufio.NewReaderSize(from, maxLineBytes)
 	for n := 1; ; n++ {
 		line, err := reader.ReadSlice('\n')
 		switch {
@@ -365,8 +365,8 @@ const filePrefix, fileSuffix = "audit-", ".jsonl"
 
 func fileName(first uint64) string { return fmt.Sprintf("%s%020d%s", filePrefix, first, fileSuffix) }
 
-// list returns the files of the log in order.
-func list(dir string) ([]string, error) {
+// listFiles returns the files of the log in order.
+func listFiles(dir string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, err
@@ -386,4 +386,4 @@ func seekEnd(f *os.File) error {
 	return err
 }
 
-func uitoa(n uint64) string { return strconv.FormatUint(n, 10) }
+func formatUint(n uint64) string { return strconv.FormatUint(n, 10) }

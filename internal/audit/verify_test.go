@@ -16,11 +16,11 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 )
 
-// contents returns the files of a log by their paths.
-func contents(t *testing.T, dir string) map[string][]byte {
+// readAllFiles returns the files of a log by their paths.
+func readAllFiles(t *testing.T, dir string) map[string][]byte {
 	t.Helper()
 	all := map[string][]byte{}
-	for _, path := range files(t, dir) {
+	for _, path := range logFiles(t, dir) {
 		b, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
@@ -35,11 +35,11 @@ func contents(t *testing.T, dir string) map[string][]byte {
 func TestVerifyFindsEachChangedLine(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 1200)
-	fill(t, log, 20)
-	anchor := anchored(t, log)
+	log := openLog(t, dir, 1200)
+	appendRecords(t, log, 20)
+	anchor := takeAnchor(t, log)
 	log.Close()
-	all := contents(t, dir)
+	all := readAllFiles(t, dir)
 	if len(all) < 4 {
 		t.Fatal(len(all), " files")
 	}
@@ -69,28 +69,28 @@ func TestVerifyFindsEachChangedLine(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	find(t, "as it was", verify(t, dir, &anchor), "")
+	wantFinding(t, "as it was", verify(t, dir, &anchor), "")
 }
 
 // The findings say which records are missing.
 func TestVerifyNamesMissingRecords(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 1200)
-	fill(t, log, 20)
+	log := openLog(t, dir, 1200)
+	appendRecords(t, log, 20)
 	log.Close()
-	list := files(t, dir)
+	list := logFiles(t, dir)
 	for _, at := range []int{0, 1} {
-		first, last, err := audit.Span(list[at])
+		first, last, err := audit.RecordRange(list[at])
 		if err != nil {
 			t.Fatal(err)
 		}
-		whole := contents(t, dir)[list[at]]
+		whole := readAllFiles(t, dir)[list[at]]
 		if err := os.Remove(list[at]); err != nil {
 			t.Fatal(err)
 		}
 		report := verify(t, dir, nil)
-		find(t, list[at], report, audit.Missing)
+		wantFinding(t, list[at], report, audit.FindingMissing)
 		if want := fmt.Sprintf("records %d to %d are missing", first, last); !strings.Contains(report.Findings[0].Detail, want) {
 			t.Errorf("%q, want %q", report.Findings[0].Detail, want)
 		}
@@ -105,31 +105,31 @@ func TestReport(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", FileBytes: 600, Now: func() time.Time { now = now.Add(time.Minute); return now }})
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 600, Now: func() time.Time { now = now.Add(time.Minute); return now }})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer log.Close()
 	begun := now
 	for _, r := range []audit.Record{
-		{Request: "a", Phase: audit.PhaseSeries}, {Request: "b", Phase: audit.PhaseSeries}, {Request: "c", Phase: audit.PhaseSeries}, {},
-		{Op: audit.OpCounted, Request: "b", Phase: audit.PhaseCounted, Count: 7}, {Op: audit.OpCounted, Request: "a", Phase: audit.PhaseCounted, Count: 4},
+		{RequestID: "a", Phase: audit.PhaseSeriesStart}, {RequestID: "b", Phase: audit.PhaseSeriesStart}, {RequestID: "c", Phase: audit.PhaseSeriesStart}, {},
+		{Op: audit.OpSeriesEnd, RequestID: "b", Phase: audit.PhaseSeriesEnd, Count: 7}, {Op: audit.OpSeriesEnd, RequestID: "a", Phase: audit.PhaseSeriesEnd, Count: 4},
 	} {
 		if err := log.Append(r, false); err != nil {
 			t.Fatal(err)
 		}
 	}
-	anchor := anchored(t, log)
+	anchor := takeAnchor(t, log)
 	got := verify(t, dir, nil)
-	want := audit.Report{Peer: "nexus-1", Files: len(files(t, dir)), Records: log.Count(), From: begun, To: now, Count: anchor.Count,
-		Head: strings.TrimPrefix(anchor.String(), fmt.Sprint(anchor.Count, ":")), Counted: 11, Uncounted: 1}
+	want := audit.Report{Peer: "nexus-1", Files: len(logFiles(t, dir)), Records: log.Count(), From: begun, To: now, Count: anchor.Count,
+		Head: strings.TrimPrefix(anchor.String(), fmt.Sprint(anchor.Count, ":")), SeriesDenials: 11, OpenSeries: 1}
 	if fmt.Sprintf("%+v", got) != fmt.Sprintf("%+v", want) || got.Files < 2 {
 		t.Errorf("%+v\nwant %+v", got, want)
 	}
 }
 
 // What cannot be verified is an error or a finding, never a good log.
-func TestVerifyOfWhatItCannotRead(t *testing.T) {
+func TestVerifyUnreadableFiles(t *testing.T) {
 	t.Parallel()
 	if report, err := audit.Verify(t.TempDir(), nil); err == nil {
 		t.Errorf("an empty directory: %+v", report)
@@ -138,8 +138,8 @@ func TestVerifyOfWhatItCannotRead(t *testing.T) {
 		t.Errorf("no directory: %+v", report)
 	}
 	dir := t.TempDir()
-	log := open(t, dir, 0)
-	fill(t, log, 5)
+	log := openLog(t, dir, 0)
+	appendRecords(t, log, 5)
 	log.Close()
 	next := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", log.Count()+1))
 	if err := os.Symlink(filepath.Join(dir, "none"), next); err != nil {
@@ -157,9 +157,9 @@ func TestVerifyOfWhatItCannotRead(t *testing.T) {
 		"not the first hash": {`"prev":"0`, `"prev":"1`, "does not begin a log"},
 	} {
 		one := t.TempDir()
-		log := open(t, one, 0)
+		log := openLog(t, one, 0)
 		log.Close()
-		edit(t, files(t, one)[0], func(b []byte) []byte { return bytes.Replace(b, []byte(c.was), []byte(c.is), 1) })
+		editFile(t, logFiles(t, one)[0], func(b []byte) []byte { return bytes.Replace(b, []byte(c.was), []byte(c.is), 1) })
 		if got := fmt.Sprint(verify(t, one, nil).Findings); !strings.Contains(got, c.want) {
 			t.Errorf("%s: %s, want %q", what, got, c.want)
 		}
@@ -168,32 +168,32 @@ func TestVerifyOfWhatItCannotRead(t *testing.T) {
 
 // A partial record at the end is normal only in the last file. A file fits only its own name, even
 // with a single record.
-func TestVerifyOfFilesThatWereTouched(t *testing.T) {
+func TestVerifyModifiedFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	log := open(t, dir, 1200)
-	fill(t, log, 20)
+	log := openLog(t, dir, 1200)
+	appendRecords(t, log, 20)
 	log.Close()
-	list := files(t, dir)
+	list := logFiles(t, dir)
 	for i, path := range list {
-		edit(t, path, func(b []byte) []byte { return append(b, `{"seq`...) })
-		find(t, path, verify(t, dir, nil), map[bool]string{true: "", false: audit.Altered}[i == len(list)-1])
-		if first, last, err := audit.Span(path); err == nil {
+		editFile(t, path, func(b []byte) []byte { return append(b, `{"seq`...) })
+		wantFinding(t, path, verify(t, dir, nil), map[bool]string{true: "", false: audit.FindingAltered}[i == len(list)-1])
+		if first, last, err := audit.RecordRange(path); err == nil {
 			t.Errorf("a torn file has records %d to %d", first, last)
 		}
-		edit(t, path, func(b []byte) []byte { return bytes.TrimSuffix(b, []byte(`{"seq`)) })
-		edit(t, path, func(b []byte) []byte { return bytes.TrimSuffix(b, []byte("\n")) })
-		if first, last, err := audit.Span(path); err == nil {
+		editFile(t, path, func(b []byte) []byte { return bytes.TrimSuffix(b, []byte(`{"seq`)) })
+		editFile(t, path, func(b []byte) []byte { return bytes.TrimSuffix(b, []byte("\n")) })
+		if first, last, err := audit.RecordRange(path); err == nil {
 			t.Errorf("a file without its last byte has records %d to %d", first, last)
 		}
-		edit(t, path, func(b []byte) []byte { return append(b, '\n') })
+		editFile(t, path, func(b []byte) []byte { return append(b, '\n') })
 	}
 	one := t.TempDir()
-	open(t, one, 0).Close()
-	if err := os.Rename(files(t, one)[0], filepath.Join(one, fmt.Sprintf("audit-%020d.jsonl", 2))); err != nil {
+	openLog(t, one, 0).Close()
+	if err := os.Rename(logFiles(t, one)[0], filepath.Join(one, fmt.Sprintf("audit-%020d.jsonl", 2))); err != nil {
 		t.Fatal(err)
 	}
-	find(t, "renamed", verify(t, one, nil), audit.Foreign)
+	wantFinding(t, "renamed", verify(t, one, nil), audit.FindingForeign)
 }
 
 func TestParseAnchor(t *testing.T) {
@@ -210,15 +210,15 @@ func TestParseAnchor(t *testing.T) {
 }
 
 // An empty file is a finding. So is each change of the peer, between files or within one.
-func TestVerifyOfFilesThatDoNotBelong(t *testing.T) {
+func TestVerifyForeignFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	fill(t, open(t, dir, 1), 2)
+	appendRecords(t, openLog(t, dir, 1), 2)
 	whole := verify(t, dir, nil)
 	if err := os.WriteFile(filepath.Join(dir, "audit-00000000000000000000.jsonl"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	edit(t, files(t, dir)[3], func(b []byte) []byte { return bytes.Replace(b, []byte("nexus-1"), []byte("nexus-2"), 1) })
+	editFile(t, logFiles(t, dir)[3], func(b []byte) []byte { return bytes.Replace(b, []byte("nexus-1"), []byte("nexus-2"), 1) })
 	report := verify(t, dir, nil)
 	var kinds []string
 	for _, f := range report.Findings {
@@ -229,13 +229,13 @@ func TestVerifyOfFilesThatDoNotBelong(t *testing.T) {
 	}
 }
 
-// chained returns the text of a file with these records. Their numbers continue from the first.
-func chained(records ...audit.Record) string {
+// chainedLines returns the text of a file with these records. Their numbers continue from the first.
+func chainedLines(records ...audit.Record) string {
 	var text []byte
 	var at audit.Anchor
 	for _, r := range records {
-		r.Seq, r.Op = cmp.Or(r.Seq, at.Count+1), cmp.Or(r.Op, audit.OpFile)
-		r.Peer, r.Prev = "nexus-1", cmp.Or(r.Prev, fmt.Sprintf("%x", at.Head))
+		r.Seq, r.Op = cmp.Or(r.Seq, at.Count+1), cmp.Or(r.Op, audit.OpFileStart)
+		r.Peer, r.PrevHash = "nexus-1", cmp.Or(r.PrevHash, fmt.Sprintf("%x", at.Head))
 		line, _ := json.Marshal(r)
 		at = audit.Anchor{Count: r.Seq, Head: sha256.Sum256(line)}
 		text = append(append(text, line...), '\n')
@@ -243,8 +243,8 @@ func chained(records ...audit.Record) string {
 	return string(text)
 }
 
-// store writes the file of a log that begins with record first, and returns its path.
-func store(t *testing.T, dir string, first uint64, text string) string {
+// writeLogFile writes the file of a log that begins with record first, and returns its path.
+func writeLogFile(t *testing.T, dir string, first uint64, text string) string {
 	t.Helper()
 	path := filepath.Join(dir, fmt.Sprintf("audit-%020d.jsonl", first))
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -255,9 +255,9 @@ func store(t *testing.T, dir string, first uint64, text string) string {
 
 func TestFindingsHaveTheirKindAndLine(t *testing.T) {
 	t.Parallel()
-	one := chained(audit.Record{})
+	one := chainedLines(audit.Record{})
 	sized := func(size int) string {
-		return chained(audit.Record{By: strings.Repeat("x", size-len(one)-len(`,"by":""`))})
+		return chainedLines(audit.Record{GrantedBy: strings.Repeat("x", size-len(one)-len(`,"by":""`))})
 	}
 	for name, c := range map[string]struct {
 		text     string
@@ -267,15 +267,15 @@ func TestFindingsHaveTheirKindAndLine(t *testing.T) {
 		"the longest line":    {sized(64 << 10), 0, ""},
 		"a longer line":       {one + sized(64<<10+2), 0, "altered:2 "},
 		"no records":          {one + "x\nx\n", 0, "altered:2 "},
-		"a newer format":      {chained(audit.Record{Format: 2}) + "x\n", 0, "missing:1 altered:1 "},
-		"a skipped number":    {chained(audit.Record{}, audit.Record{Seq: 3}), 0, "missing:2 "},
-		"no opening record":   {chained(audit.Record{Op: "x"}), 0, "missing:1 "},
+		"a newer format":      {chainedLines(audit.Record{Format: 2}) + "x\n", 0, "missing:1 altered:1 "},
+		"a skipped number":    {chainedLines(audit.Record{}, audit.Record{Seq: 3}), 0, "missing:2 "},
+		"no opening record":   {chainedLines(audit.Record{Op: "x"}), 0, "missing:1 "},
 		"one zero":            {one + "\x00\nx\n", 0, ""},
 		"another last record": {one, 1, "altered:0 "},
 		"one record less":     {one, 2, "missing:0 "},
 	} {
 		dir, got := t.TempDir(), ""
-		path := store(t, dir, 1, c.text)
+		path := writeLogFile(t, dir, 1, c.text)
 		for _, f := range verify(t, dir, &audit.Anchor{Count: c.anchored}).Findings {
 			if got += fmt.Sprintf("%s:%d ", f.Kind, f.Line); f.File != filepath.Base(path) {
 				t.Errorf("%s: %+v", name, f)

@@ -14,10 +14,10 @@ import (
 // auditListTimeout bounds one listing of the archive for searches.
 const auditListTimeout = 10 * time.Minute
 
-// auditList shares a listing of the archive among the requests of searches. A large archive takes longer
+// auditListCache shares a listing of the archive among the requests of searches. A large archive takes longer
 // to list than a request may wait. So the listing outlasts the request, and stays valid for ten times as
 // long as it took.
-type auditList struct {
+type auditListCache struct {
 	mu     sync.Mutex // guards latest
 	latest *auditListing
 }
@@ -26,7 +26,7 @@ type auditList struct {
 type auditListing struct {
 	done    chan struct{}
 	archive *snapshot.Archive
-	items   []snapshot.Item
+	items   []snapshot.ObjectInfo
 	err     error
 	expires time.Time
 }
@@ -40,11 +40,11 @@ func (l *auditListing) isExpired() bool {
 	}
 }
 
-// AuditParts returns the archived audit files of all peers and incarnations, sorted by name. Their names
+// ArchivedAuditFiles returns the archived audit files of all peers and incarnations, sorted by name. Their names
 // are authentic, and their Read ends with ctx. Without an archive there are none. It fails while this
 // peer is sealed.
-func (b *Backup) AuditParts(ctx context.Context) ([]audit.Part, error) {
-	if b.cfg.Archive == "" {
+func (b *Service) ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile, error) {
+	if b.cfg.ArchiveURL == "" {
 		return nil, nil
 	}
 	b.auditList.mu.Lock()
@@ -55,7 +55,7 @@ func (b *Backup) AuditParts(ctx context.Context) ([]audit.Part, error) {
 		go func() { // ends with the peer, and changes nothing
 			defer close(l.done)
 			began := time.Now()
-			l.archive, l.items, l.err = b.listAudit()
+			l.archive, l.items, l.err = b.listAuditObjects()
 			l.expires = time.Now().Add(10 * time.Since(began))
 		}()
 	}
@@ -65,21 +65,21 @@ func (b *Backup) AuditParts(ctx context.Context) ([]audit.Part, error) {
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	var parts []audit.Part
+	var parts []audit.ArchivedFile
 	for _, item := range l.items {
-		parts = append(parts, archivedPart(ctx, Reading{Archive: l.archive}, cipher{b.seal}, item))
+		parts = append(parts, newArchivedAuditFile(ctx, ReadOptions{Archive: l.archive}, sealCipher{b.seal}, item))
 	}
 	return parts, l.err
 }
 
-func (b *Backup) listAudit() (*snapshot.Archive, []snapshot.Item, error) {
-	ctx, cancel := context.WithTimeout(b.life, auditListTimeout)
+func (b *Service) listAuditObjects() (*snapshot.Archive, []snapshot.ObjectInfo, error) {
+	ctx, cancel := context.WithTimeout(b.ctx, auditListTimeout)
 	defer cancel()
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
 		return nil, nil, errors.New("the cluster has not formed yet")
 	}
-	archive, err := b.open()
+	archive, err := b.openArchive()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -87,7 +87,7 @@ func (b *Backup) listAudit() (*snapshot.Archive, []snapshot.Item, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	list = slices.DeleteFunc(list, func(i snapshot.Item) bool { return i.Kind != snapshot.Audit })
-	ours, _, err := snapshot.Examine(list, cipher{b.seal}, incarnation, snapshot.AnyIndex)
+	list = slices.DeleteFunc(list, func(i snapshot.ObjectInfo) bool { return i.Kind != snapshot.KindAudit })
+	ours, _, err := snapshot.VerifyNames(list, sealCipher{b.seal}, incarnation, snapshot.AnyIndex)
 	return archive, ours, err
 }

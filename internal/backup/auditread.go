@@ -15,12 +15,12 @@ import (
 
 // ArchivedLog is the result of checking one peer's audit log in an archive.
 type ArchivedLog struct {
-	*audit.Archived
+	*audit.ArchiveResult
 	Peer         string
 	Incarnations []uint64 // incarnations that have a part of the log
-	// Current reports whether the newest part of the log is of the newest incarnation in the
+	// IsCurrent reports whether the newest part of the log is of the newest incarnation in the
 	// archive.
-	Current bool
+	IsCurrent bool
 	// Anchor is the point of the log that the newest state in the archive confirms, or nil.
 	Anchor *audit.Anchor
 }
@@ -29,15 +29,15 @@ type ArchivedLog struct {
 // checks that each object is authentic, that each chain is complete, and that it matches the anchor
 // in the newest archived state. noState is the reason why that state could not be read; it does not
 // concern the logs. VerifyAudit changes nothing.
-func VerifyAudit(ctx context.Context, r Reading, peer string) (logs []ArchivedLog, noState, err error) {
+func VerifyAudit(ctx context.Context, r ReadOptions, peer string) (logs []ArchivedLog, noState, err error) {
 	o, err := r.unseal(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	keys, list := o.keys, o.list
+	keys, list := o.keys, o.objects
 	defer keys.Lock()
-	a := &archivedState{seal: keys, machine: fsm.New(fsm.Options{}), state: o.state, newest: o.newest}
-	if err := a.reinstate(); err != nil {
+	a := &archivedState{seal: keys, machine: fsm.New(fsm.Options{}), sealState: o.sealState, keyringHeader: o.keyringHeader}
+	if err := a.loadArchivedKeys(); err != nil {
 		return nil, nil, err
 	}
 	plan, noState := snapshot.MakePlan(list, 0, 0)
@@ -46,16 +46,16 @@ func VerifyAudit(ctx context.Context, r Reading, peer string) (logs []ArchivedLo
 		plan, noState = snapshot.MakePlan(list, 0, gap.Have)
 	}
 	if noState == nil {
-		_, _, noState = r.Archive.Replay(ctx, plan, cipher{keys}, replayed{a.machine, r.Cluster}, r.Progress)
+		_, _, noState = r.Archive.Replay(ctx, plan, sealCipher{keys}, replayTarget{a.machine, r.Cluster}, r.Progress)
 	}
 	if ctx.Err() != nil {
 		return nil, nil, ctx.Err()
 	}
 	newest := snapshot.NewestIncarnation(list)
-	parts := map[string][]audit.Part{}
+	parts := map[string][]audit.ArchivedFile{}
 	for _, i := range list {
-		if i.Kind == snapshot.Audit && (peer == "" || peer == i.Peer) {
-			parts[i.Peer] = append(parts[i.Peer], archivedPart(ctx, r, cipher{keys}, i))
+		if i.Kind == snapshot.KindAudit && (peer == "" || peer == i.Peer) {
+			parts[i.Peer] = append(parts[i.Peer], newArchivedAuditFile(ctx, r, sealCipher{keys}, i))
 		}
 	}
 	for name, of := range parts {
@@ -65,11 +65,11 @@ func VerifyAudit(ctx context.Context, r Reading, peer string) (logs []ArchivedLo
 				log.Incarnations = append(log.Incarnations, p.Incarnation)
 			}
 		}
-		log.Current = slices.Max(log.Incarnations) >= newest
+		log.IsCurrent = slices.Max(log.Incarnations) >= newest
 		if anchor, ok := a.machine.View().Anchor(name); ok && noState == nil {
 			log.Anchor = &audit.Anchor{Count: anchor.Count, Head: [32]byte(anchor.Head)}
 		}
-		if log.Archived, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
+		if log.ArchiveResult, err = audit.VerifyArchived(name, of, newest, log.Anchor); err != nil {
 			return nil, nil, err
 		}
 		logs = append(logs, log)
@@ -78,8 +78,8 @@ func VerifyAudit(ctx context.Context, r Reading, peer string) (logs []ArchivedLo
 	return logs, noState, nil
 }
 
-func archivedPart(ctx context.Context, r Reading, c snapshot.Cipher, i snapshot.Item) audit.Part {
-	p := audit.Part{Name: i.Name, Peer: i.Peer, Stored: i.Modified, Incarnation: i.Incarnation,
+func newArchivedAuditFile(ctx context.Context, r ReadOptions, c snapshot.Cipher, i snapshot.ObjectInfo) audit.ArchivedFile {
+	p := audit.ArchivedFile{Name: i.Name, Peer: i.Peer, UploadedAt: i.Modified, Incarnation: i.Incarnation,
 		First: i.First, Last: i.Last}
 	p.Read = func(read func(io.Reader) error) error {
 		if r.Progress != nil {
@@ -87,7 +87,7 @@ func archivedPart(ctx context.Context, r Reading, c snapshot.Cipher, i snapshot.
 		}
 		err := r.Archive.ReadAudit(ctx, i, c, read)
 		switch {
-		case errors.Is(err, snapshot.ErrDamaged), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrForeign):
+		case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrHeaderMismatch):
 			return fmt.Errorf("%w: %w", audit.ErrAltered, err)
 		case errors.Is(err, snapshot.ErrNotFound):
 			return fmt.Errorf("%w: %w", audit.ErrMissing, err)

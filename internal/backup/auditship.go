@@ -18,54 +18,54 @@ import (
 )
 
 const (
-	auditShipEvery = time.Second
-	auditShipMax   = 30 * time.Second // bounds the pause after an error, before a random part
+	auditShipInterval   = time.Second
+	auditShipMaxBackoff = 30 * time.Second // bounds the pause after an error, before a random part
 )
 
-// runShipAudit copies the closed files of this peer's audit log into the archive, while this peer
-// has keys. It closes the current file once in Config.AuditEvery, unless older files still wait. Audit
+// runAuditShipper copies the closed files of this peer's audit log into the archive, while this peer
+// has keys. It closes the current file once in Config.AuditRotateInterval, unless older files still wait. Audit
 // logging does not depend on it, and it deletes no file.
-func (b *Backup) runShipAudit() {
+func (b *Service) runAuditShipper() {
 	s := &auditShipper{b: b}
 	rotated := time.Now()
-	for delay := auditShipEvery; wait.Sleep(b.life, delay); {
-		if b.door.Sealed() {
+	for delay := auditShipInterval; wait.Sleep(b.ctx, delay); {
+		if b.auditor.Sealed() {
 			continue
 		}
-		if s.waiting == 0 && time.Since(rotated) >= b.cfg.AuditEvery {
+		if s.pendingFiles == 0 && time.Since(rotated) >= b.cfg.AuditRotateInterval {
 			rotated = time.Now()
 			_ = b.cfg.RotateAudit() // the status of the audit log shows its errors
 		}
-		err := s.ship(b.life)
+		err := s.ship(b.ctx)
 		// Losing the keys in the meantime is not an error.
-		if b.life.Err() != nil || b.door.Sealed() {
+		if b.ctx.Err() != nil || b.auditor.Sealed() {
 			continue
 		}
-		s.note(err)
+		s.updateStatus(err)
 		if err == nil {
-			delay = auditShipEvery
+			delay = auditShipInterval
 			continue
 		}
-		delay = min(2*delay, auditShipMax)
+		delay = min(2*delay, auditShipMaxBackoff)
 		delay += rand.N(delay/2 + 1)
 	}
 }
 
-// auditShipper belongs to the goroutine of runShipAudit. It lists the archived objects once and
+// auditShipper belongs to the goroutine of runAuditShipper. It lists the archived objects once and
 // then remembers them. If the list was stale, it tries to store an object again, and learns that it
 // exists.
 type auditShipper struct {
-	b           *Backup
-	archive     *snapshot.Archive
-	incarnation uint64
-	there       map[span]bool   // archived parts of the log
-	spans       map[string]span // by path
-	waiting     int
-	keyring     [32]byte // SHA-256 of the keyring that is in the archive
+	b            *Service
+	archive      *snapshot.Archive
+	incarnation  uint64
+	archived     map[recordRange]bool   // archived parts of the log
+	rangeByPath  map[string]recordRange // by path
+	pendingFiles int
+	keyringHash  [32]byte // SHA-256 of the keyring that is in the archive
 }
 
-// span is the first and the last record of a file.
-type span [2]uint64
+// recordRange is the first and the last record of a file.
+type recordRange [2]uint64
 
 // ship ships the closed files that are not archived yet. If one fails, it continues with the
 // others.
@@ -75,29 +75,29 @@ func (s *auditShipper) ship(ctx context.Context) error {
 		return errors.New("the cluster has not formed yet")
 	}
 	if s.archive == nil || s.incarnation != incarnation {
-		if err := s.begin(ctx, id, incarnation); err != nil {
+		if err := s.loadArchived(ctx, id, incarnation); err != nil {
 			return err
 		}
 	}
-	files, err := audit.Closed(s.b.cfg.AuditDir)
+	files, err := audit.ListClosedFiles(s.b.cfg.AuditDir)
 	if err != nil {
 		return err
 	}
 	var waiting []string
 	for _, path := range files {
-		if !s.there[s.spans[path]] {
+		if !s.archived[s.rangeByPath[path]] {
 			waiting = append(waiting, path)
 		}
 	}
-	s.waiting = len(waiting)
+	s.pendingFiles = len(waiting)
 	for _, path := range waiting {
-		if s.b.door.Sealed() {
+		if s.b.auditor.Sealed() {
 			return nil
 		}
-		h := snapshot.Header{Cluster: id, Incarnation: incarnation, Peer: s.b.cfg.ID, Created: s.b.now()}
-		e := s.file(ctx, h, path)
+		h := snapshot.Header{Cluster: id, Incarnation: incarnation, Peer: s.b.cfg.PeerID, Created: s.b.now()}
+		e := s.shipFile(ctx, h, path)
 		if e == nil {
-			s.waiting--
+			s.pendingFiles--
 		}
 		err = errors.Join(err, e)
 		// The store would not accept the next file either.
@@ -108,35 +108,35 @@ func (s *auditShipper) ship(ctx context.Context) error {
 	return err
 }
 
-// begin lists the objects that the archive already has.
-func (s *auditShipper) begin(ctx context.Context, id [16]byte, incarnation uint64) error {
-	archive, err := s.b.open()
+// loadArchived lists the objects that the archive already has.
+func (s *auditShipper) loadArchived(ctx context.Context, id [16]byte, incarnation uint64) error {
+	archive, err := s.b.openArchive()
 	if err != nil {
 		return err
 	}
-	list, err := archive.ListAudit(ctx, id, incarnation, s.b.cfg.ID)
+	list, err := archive.ListAudit(ctx, id, incarnation, s.b.cfg.PeerID)
 	if err != nil {
 		return err
 	}
-	ours, _, err := snapshot.Examine(list, cipher{s.b.seal}, incarnation, snapshot.AnyIndex)
+	ours, _, err := snapshot.VerifyNames(list, sealCipher{s.b.seal}, incarnation, snapshot.AnyIndex)
 	if err != nil {
 		return err
 	}
-	s.archive, s.incarnation, s.there, s.spans = archive, incarnation, map[span]bool{}, map[string]span{}
+	s.archive, s.incarnation, s.archived, s.rangeByPath = archive, incarnation, map[recordRange]bool{}, map[string]recordRange{}
 	for _, i := range ours {
-		s.there[span{i.First, i.Last}] = true
+		s.archived[recordRange{i.First, i.Last}] = true
 	}
 	return nil
 }
 
-// file ships one file, unless the archive already has it.
-func (s *auditShipper) file(ctx context.Context, h snapshot.Header, path string) (err error) {
-	if h.First, h.Last, err = audit.Span(path); err != nil {
+// shipFile ships one file, unless the archive already has it.
+func (s *auditShipper) shipFile(ctx context.Context, h snapshot.Header, path string) (err error) {
+	if h.First, h.Last, err = audit.RecordRange(path); err != nil {
 		return err
 	}
-	records := span{h.First, h.Last}
-	if !s.there[records] {
-		_, err = s.archive.PutAudit(ctx, h, cipher{s.b.seal}, func(w io.Writer) error {
+	records := recordRange{h.First, h.Last}
+	if !s.archived[records] {
+		_, err = s.archive.PutAudit(ctx, h, sealCipher{s.b.seal}, func(w io.Writer) error {
 			file, err := os.Open(path)
 			if err != nil {
 				return err
@@ -148,46 +148,46 @@ func (s *auditShipper) file(ctx context.Context, h snapshot.Header, path string)
 		if err != nil && !errors.Is(err, snapshot.ErrExists) {
 			return fmt.Errorf("%s: %w", filepath.Base(path), err)
 		}
-		s.there[records] = true
+		s.archived[records] = true
 	}
-	s.spans[path] = records
+	s.rangeByPath[path] = records
 	return nil
 }
 
 // shipKeyring makes sure that the archive has the keyring before it has an object under its keys.
 // It cannot rely on the leader for this, because this peer may not be the one that ships the log.
 func (s *auditShipper) shipKeyring(ctx context.Context, h snapshot.Header) error {
-	state, index := source{s.b}.Keyring()
+	state, index := shipperSource{s.b}.Keyring()
 	sum := sha256.Sum256(state)
-	if sum == s.keyring {
+	if sum == s.keyringHash {
 		return nil
 	}
 	h.First, h.Last = 0, index
-	if _, err := s.archive.PutKeyring(ctx, h, cipher{s.b.seal}, state); err != nil && !errors.Is(err, snapshot.ErrExists) {
+	if _, err := s.archive.PutKeyring(ctx, h, sealCipher{s.b.seal}, state); err != nil && !errors.Is(err, snapshot.ErrExists) {
 		return err
 	}
-	s.keyring = sum
+	s.keyringHash = sum
 	return nil
 }
 
-// note updates the status, and logs the first error after a success.
-func (s *auditShipper) note(err error) {
-	before := s.b.audit.Load()
-	now := &types.AuditArchive{Waiting: s.waiting}
+// updateStatus updates the status, and logs the first error after a success.
+func (s *auditShipper) updateStatus(err error) {
+	before := s.b.auditStatus.Load()
+	now := &types.AuditArchiveStatus{PendingFiles: s.pendingFiles}
 	if before != nil {
-		now.Since = before.Since
+		now.LastSuccess = before.LastSuccess
 	}
 	if err == nil {
-		now.Since = s.b.now()
+		now.LastSuccess = s.b.now()
 	} else {
 		now.Error = err.Error()
 		if s.archive == nil {
-			files, _ := audit.Closed(s.b.cfg.AuditDir)
-			now.Waiting = len(files) // the archive was not read yet, so count all files
+			files, _ := audit.ListClosedFiles(s.b.cfg.AuditDir)
+			now.PendingFiles = len(files) // the archive was not read yet, so count all files
 		}
 		if before == nil || before.Error == "" {
 			s.b.log.Warn("a closed file of the audit log could not be stored in the archive; the next try follows, and this peer goes on logging", "error", err)
 		}
 	}
-	s.b.audit.Store(now)
+	s.b.auditStatus.Store(now)
 }

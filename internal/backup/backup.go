@@ -39,12 +39,12 @@ import (
 // stepTimeout bounds one step of a loop.
 const stepTimeout = 5 * time.Second
 
-// Door serves requests that need the keys.
-type Door interface {
+// Auditor serves requests that need the keys.
+type Auditor interface {
 	Sealed() bool
-	// OfOwnAccord runs act and records it as an action of this peer itself. The parameter by is the
+	// RunSystemOp runs act and records it as an action of this peer itself. The parameter by is the
 	// setting or the earlier request that caused it.
-	OfOwnAccord(id, op, by, detail string, act func() error) error
+	RunSystemOp(id, op, by, detail string, act func() error) error
 }
 
 // Log is the committed log on this peer.
@@ -60,122 +60,122 @@ type Log interface {
 
 // Config has the settings of a Backup and the other parts of its peer.
 type Config struct {
-	ID       string // id of this peer
-	Archive  string // address of the archive, or of its stores; empty if there is none
-	Quorum   int    // number of stores that must have what is archived; 0 means a majority
-	Spool    string // directory for encrypted temporary files
-	AuditDir string
-	// RotateAudit closes the current audit file if it has records. It is called once in AuditEvery.
-	RotateAudit func() error
-	AuditEvery  time.Duration
+	PeerID     string // id of this peer
+	ArchiveURL string // address of the archive, or of its stores; empty if there is none
+	Quorum     int    // number of stores that must have what is archived; 0 means a majority
+	SpoolDir   string // directory for encrypted temporary files
+	AuditDir   string
+	// RotateAudit closes the current audit file if it has records. It is called once in AuditRotateInterval.
+	RotateAudit         func() error
+	AuditRotateInterval time.Duration
 	// Rehearsal forbids writes to the archive even if the incarnation is not that of a rehearsal.
 	Rehearsal bool
-	// SnapshotEvery is the time between two snapshots. A setting of the cluster overrides it.
-	SnapshotEvery time.Duration
-	// LogBytes is the size at which the log is compacted.
-	LogBytes int64
-	Replica  *replica.Replica
-	Log      Log
-	Seal     *seal.Seal
-	Door     Door
-	Link     rpc.Link
-	// Leader returns the leader's id and the state of its archive. They are empty and nil if no
+	// SnapshotInterval is the time between two snapshots. A setting of the cluster overrides it.
+	SnapshotInterval time.Duration
+	// LogCompactionBytes is the size at which the log is compacted.
+	LogCompactionBytes int64
+	Replica            *replica.Replica
+	Log                Log
+	Seal               *seal.Seal
+	Auditor            Auditor
+	Transport          rpc.Transport
+	// LeaderArchiveStatus returns the leader's id and the state of its archive. They are empty and nil if no
 	// leader is known.
-	Leader func() (id string, archive *types.ArchiveStatus)
-	// MayChangeKeys returns an error if a serving peer could not open a new keyring.
-	MayChangeKeys func() error
-	Now           func() time.Time
+	LeaderArchiveStatus func() (id string, archive *types.ArchiveStatus)
+	// CheckKeyChangeAllowed returns an error if a serving peer could not open a new keyring.
+	CheckKeyChangeAllowed func() error
+	Now                   func() time.Time
 	// IsTimeKnown reports whether Now is the time of the cluster. See snapshot.ShipperConfig.
 	IsTimeKnown func(context.Context) bool
 	Logger      *slog.Logger
 }
 
-// Backup manages the archive at one peer. It is safe for concurrent use.
-type Backup struct {
+// Service manages the archive at one peer. It is safe for concurrent use.
+type Service struct {
 	cfg     Config
 	replica *replica.Replica
 	seal    *seal.Seal
-	door    Door
+	auditor Auditor
 	log     *slog.Logger
 	now     func() time.Time
-	life    context.Context // ends when the peer stops
-	work    sync.WaitGroup  // work that may outlast the request for it
+	ctx     context.Context // ends when the peer stops
+	wg      sync.WaitGroup  // work that may outlast the request for it
 
-	shipper atomic.Pointer[snapshot.Shipper] // nil while this peer does not ship the log
-	shipped atomic.Uint64                    // index up to which another leader has shipped
+	shipper            atomic.Pointer[snapshot.Shipper] // nil while this peer does not ship the log
+	leaderShippedIndex atomic.Uint64                    // index up to which another leader has shipped
 	// Snapshots on request, on the peer that ships the log.
-	saves    errand[snapshot.Item]
-	drills   errand[*fsmpb.Drill]         // drills, on any peer
-	pruned   atomic.Pointer[types.Pruned] // last result of retention, on the leader
-	audit    atomic.Pointer[types.AuditArchive]
-	restores sync.Mutex // held while this peer plans or carries out a restore into the cluster
-	others   others     // other clusters in the archive
-	several  several    // the stores of the archive, if it has more than one
+	saveJob         job[snapshot.ObjectInfo]
+	drillJob        job[*fsmpb.Drill]                 // drills, on any peer
+	lastPrune       atomic.Pointer[types.PruneResult] // last result of retention, on the leader
+	auditStatus     atomic.Pointer[types.AuditArchiveStatus]
+	restoreMu       sync.Mutex          // held while this peer plans or carries out a restore into the cluster
+	foreignClusters foreignClusterCache // other clusters in the archive
+	backends        backendSet          // the stores of the archive, if it has more than one
 
-	superseded atomic.Pointer[supersession] // nil unless the last check found a higher incarnation
-	auditList  auditList                    // archived audit files, for searches
+	newerIncarnation atomic.Pointer[newerIncarnation] // nil unless the last check found a higher incarnation
+	auditList        auditListCache                   // archived audit files, for searches
 }
 
 // New returns a Backup. All work ends with life.
-func New(life context.Context, cfg Config) *Backup {
-	return &Backup{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, door: cfg.Door, log: cfg.Logger, now: cfg.Now, life: life}
+func New(life context.Context, cfg Config) *Service {
+	return &Service{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, auditor: cfg.Auditor, log: cfg.Logger, now: cfg.Now, ctx: life}
 }
 
-// Serve starts to answer the calls of other peers.
-func (b *Backup) Serve() { rpc.Serve(b.cfg.Link, callSave, b.saveHere) }
+// RegisterHandlers starts to answer the calls of other peers.
+func (b *Service) RegisterHandlers() { rpc.Handle(b.cfg.Transport, rpcSave, b.handleSave) }
 
 // Run runs the loops for the archive until the peer stops.
-func (b *Backup) Run() {
-	loops := []func(){b.runTidy}
-	if b.cfg.Archive != "" && b.awaitIdentity() && !b.isRehearsal() {
-		loops = append(loops, b.runShip, b.runKnown, b.runShipAudit, b.runCare, b.runSuperseded)
+func (b *Service) Run() {
+	loops := []func(){b.runAbandonedRestoreCleanup}
+	if b.cfg.ArchiveURL != "" && b.waitForClusterID() && !b.isRehearsal() {
+		loops = append(loops, b.runLogShipper, b.runShippedIndexTracker, b.runAuditShipper, b.runDrillsAndRetention, b.runSupersededCheck)
 	}
 	for _, loop := range loops {
-		b.work.Go(loop)
+		b.wg.Go(loop)
 	}
-	<-b.life.Done()
-	b.work.Wait()
+	<-b.ctx.Done()
+	b.wg.Wait()
 }
 
-// Name returns the address of the archive for people, without credentials.
-func (b *Backup) Name() string {
-	list := Stores(b.cfg.Archive)
+// ArchiveName returns the address of the archive for people, without credentials.
+func (b *Service) ArchiveName() string {
+	list := SplitBackendURLs(b.cfg.ArchiveURL)
 	if len(list) == 1 {
-		name, _, _ := strings.Cut(b.cfg.Archive, "?")
+		name, _, _ := strings.Cut(b.cfg.ArchiveURL, "?")
 		return name
 	}
 	for i, one := range list {
-		list[i] = StoreName(one)
+		list[i] = BackendName(one)
 	}
 	return strings.Join(list, ", ")
 }
 
-func (b *Backup) step() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(b.life, stepTimeout)
+func (b *Service) stepContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(b.ctx, stepTimeout)
 }
 
-// state returns the state of the seal after a read index.
-func (b *Backup) state(ctx context.Context) (seal.State, error) {
-	view, err := b.replica.Fresh(ctx)
+// readSealState returns the state of the seal after a read index.
+func (b *Service) readSealState(ctx context.Context) (seal.State, error) {
+	view, err := b.replica.LinearizableView(ctx)
 	if err != nil {
 		return seal.State{}, err
 	}
 	return replica.SealState(view), nil
 }
 
-// open opens the configured archive. In a rehearsal, its stores refuse every change.
-func (b *Backup) open() (*snapshot.Archive, error) {
-	if err := os.MkdirAll(b.cfg.Spool, 0o700); err != nil {
+// openArchive opens the configured archive. In a rehearsal, its stores refuse every change.
+func (b *Service) openArchive() (*snapshot.Archive, error) {
+	if err := os.MkdirAll(b.cfg.SpoolDir, 0o700); err != nil {
 		return nil, err
 	}
-	if len(Stores(b.cfg.Archive)) == 1 {
-		return openGuarded(b.life, b.cfg.Archive, b.cfg.Spool, b.mayWrite)
+	if len(SplitBackendURLs(b.cfg.ArchiveURL)) == 1 {
+		return openGuardedArchive(b.ctx, b.cfg.ArchiveURL, b.cfg.SpoolDir, b.checkWritable)
 	}
-	bucket, err := b.openSeveral()
+	bucket, err := b.openBackendSet()
 	if err != nil {
 		return nil, err
 	}
-	return snapshot.New(bucket, "", b.cfg.Spool), nil
+	return snapshot.New(bucket, "", b.cfg.SpoolDir), nil
 }
 
 var errNoArchive = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "no_archive", Message: "this peer has none: start the peers with --archive, or save into a file (--out)"}

@@ -8,29 +8,31 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// Cipher returns what encrypts and names the objects of the cluster whose keys are in the seal.
-func Cipher(keys *seal.Seal) snapshot.Cipher { return cipher{keys} }
+// NewCipher returns what encrypts and names the objects of the cluster whose keys are in the seal.
+func NewCipher(keys *seal.Seal) snapshot.Cipher { return sealCipher{keys} }
 
-// cipher implements snapshot.Cipher with the seal.
-type cipher struct{ keys *seal.Seal }
+// sealCipher implements snapshot.Cipher with the seal.
+type sealCipher struct{ keys *seal.Seal }
 
-func (c cipher) Seal(w io.Writer, context []byte) (io.WriteCloser, error) {
+func (c sealCipher) Seal(w io.Writer, context []byte) (io.WriteCloser, error) {
 	return c.keys.ArchiveStream(w, context)
 }
 
-func (c cipher) Open(r io.Reader, context []byte) io.Reader {
+func (c sealCipher) Open(r io.Reader, context []byte) io.Reader {
 	plain, err := c.keys.OpenArchive(r, context)
 	return &archiveReader{plain, err}
 }
 
-func (c cipher) Tag(name string) ([]byte, error) {
+func (c sealCipher) Tag(name string) ([]byte, error) {
 	tag, err := c.keys.ArchiveTag(name)
 	return tag[:], err
 }
 
-func (c cipher) IsTag(name string, mac []byte) (bool, error) { return c.keys.IsArchiveTag(name, mac) }
+func (c sealCipher) IsTag(name string, mac []byte) (bool, error) {
+	return c.keys.IsArchiveTag(name, mac)
+}
 
-// archiveReader replaces seal.ErrOpen by snapshot.ErrDamaged.
+// archiveReader replaces seal.ErrDecrypt by snapshot.ErrCorrupt.
 type archiveReader struct {
 	plain io.Reader
 	err   error
@@ -40,8 +42,8 @@ func (r *archiveReader) Read(p []byte) (n int, err error) {
 	if err = r.err; err == nil {
 		n, err = r.plain.Read(p)
 	}
-	if errors.Is(err, seal.ErrOpen) {
-		err = snapshot.ErrDamaged
+	if errors.Is(err, seal.ErrDecrypt) {
+		err = snapshot.ErrCorrupt
 	}
 	return n, err
 }

@@ -20,84 +20,84 @@ import (
 )
 
 // ColdStart begins a cluster from the archive after all of its peers have lost their disks. It
-// implements cluster.Origin. The file coldstart.go of package membership describes the steps
+// implements cluster.RestoreSource. The file coldstart.go of package membership describes the steps
 // of each peer.
 //
 // The keys come from the Keepers, or from shares that people give to this peer while it waits. They
 // stay in this peer's seal, so the peer has them when the cluster runs.
 type ColdStart struct {
-	Backup *Backup
-	Keys   *keymanager.Custody
-	Peers  []cluster.Peer // peers that will form the cluster
+	Backup     *Service
+	KeyManager *keymanager.Manager
+	Peers      []cluster.Peer // peers that will form the cluster
 
-	// probed means that the store was checked for its support of claims. Only the goroutine that
+	// isProbed means that the store was checked for its support of claims. Only the goroutine that
 	// calls Read uses it.
-	probed bool
-	unfit  error // error if the store does not support claims
+	isProbed        bool
+	claimSupportErr error // error if the store does not support claims
 
-	mu    sync.Mutex   // guards what follows
-	waits []seal.State // states whose shares would open the archive, while this peer waits for them
-	said  string       // text of the last logged step
+	mu              sync.Mutex   // guards what follows
+	candidateStates []seal.State // states whose shares would open the archive, while this peer waits for them
+	lastLogged      string       // text of the last logged step
 }
 
-const byRestoreLatest = "setting restore-latest"
+const causeRestoreLatest = "setting restore-latest"
 
-// byHand tells an operator how to restore manually.
-const byHand = "to restore by hand, stop this peer, restore into another, empty directory with 'spikectl snapshot restore --archive … --data-dir … --id … --peer-address … --share …', start it there without --restore-latest, and take the other peers in with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
+// manualRestoreHint tells an operator how to restore manually.
+const manualRestoreHint = "to restore by hand, stop this peer, restore into another, empty directory with 'spikectl snapshot restore --archive … --data-dir … --id … --peer-address … --share …', start it there without --restore-latest, and take the other peers in with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
 
-func cannot(format string, a ...any) error {
+func coldStartErrorf(format string, a ...any) error {
 	return fmt.Errorf("%w: %w", cluster.ErrColdStart, fmt.Errorf(format, a...))
 }
 
-// Read implements cluster.Origin.
-func (c *ColdStart) Read(ctx context.Context, begun *cluster.Attempt) (cluster.Seeding, error) {
-	var none cluster.Seeding
+// Read implements cluster.RestoreSource.
+func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
+	var none cluster.SeedOptions
 	b := c.Backup
-	if err := c.Keys.PeerSealed(); err != nil {
-		return none, cannot("%w", err)
+	if err := c.KeyManager.CheckPeerNotSealed(); err != nil {
+		return none, coldStartErrorf("%w", err)
 	}
-	archive, err := b.open()
+	archive, err := b.openArchive()
 	if err != nil {
-		return none, cannot("the archive %s cannot be used: %w", b.Name(), err)
+		return none, coldStartErrorf("the archive %s cannot be used: %w", b.ArchiveName(), err)
 	}
-	r := Reading{Archive: archive, Logger: b.log.With("part", "archive")}
+	r := ReadOptions{Archive: archive, Logger: b.log.With("part", "archive")}
 	if begun != nil {
 		r.Cluster = begun.ClusterID
 	}
-	list, _, err := r.objects(ctx)
+	list, _, err := r.listObjects(ctx)
 	switch {
 	case errors.Is(err, snapshot.ErrNoKeyring) && len(list) == 0:
-		return none, cannot("the archive %s is empty, so there is nothing to restore: check its address, and only for a new cluster remove --restore-latest from all peers", b.Name())
-	case errors.Is(err, errSeveralClusters):
-		return none, cannot("%w; %s, with --cluster", err, byHand)
+		return none, coldStartErrorf("the archive %s is empty, so there is nothing to restore: check its address, and only for a new cluster remove --restore-latest from all peers", b.ArchiveName())
+	case errors.Is(err, errMultipleClusters):
+		return none, coldStartErrorf("%w; %s, with --cluster", err, manualRestoreHint)
 	case err != nil:
-		return none, cannot("the archive %s cannot be read: %w", b.Name(), err)
+		return none, coldStartErrorf("the archive %s cannot be read: %w", b.ArchiveName(), err)
 	}
 	// A rehearsal claims nothing, so it competes with no other peers.
-	rehearses := b.cfg.Rehearsal || begun != nil && rehearsal.Is(begun.Incarnation)
+	rehearses := b.cfg.Rehearsal || begun != nil && rehearsal.IsIncarnation(begun.Incarnation)
 	if !rehearses {
-		if err := c.fit(ctx, archive); err != nil {
+		if err := c.checkClaimSupport(ctx, archive); err != nil {
 			return none, err
 		}
-		if err := c.claimedByOthers(ctx, archive, list, begun); err != nil {
+		if err := c.checkNotClaimedByOthers(ctx, archive, list, begun); err != nil {
 			b.seal.Lock() // an earlier attempt may have left keys
 			return none, err
 		}
 	}
 	o, err := c.unseal(ctx, &r)
 	if err != nil {
-		return none, cannot("%w", err)
+		return none, coldStartErrorf("%w", err)
 	}
 	if !rehearses {
-		if err := c.mayBegin(ctx, archive, o.list, begun); err != nil {
+		if err := c.checkCanStartIncarnation(ctx, archive, o.objects, begun); err != nil {
 			b.seal.Lock()
 			return none, err
 		}
 	}
-	if c.isNews(fmt.Sprintf("reading %x", o.state.Cluster.ID)) {
-		b.log.Warn("all peers are empty: the newest state of the archive is read and verified", "archive", b.Name(), "cluster", hex.EncodeToString(o.state.Cluster.ID[:]))
+	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
+		b.log.Warn("all peers are empty: the newest state of the archive is read and verified", "archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
 	}
-	a, err := r.openWith(ctx, o)
+	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
 		// If the store is only unavailable, keep the keys. Otherwise people would have to give
 		// their shares again.
@@ -105,32 +105,32 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.Attempt) (cluster.S
 			b.seal.Lock()
 		}
 		if errors.As(err, new(*snapshot.ForkError)) {
-			return none, cannot("%w; %s, with --incarnation of the cluster that the applications used", err, byHand)
+			return none, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used", err, manualRestoreHint)
 		}
-		return none, cannot("the archive %s does not restore: %w; %s, with --at or --incarnation of an earlier state", b.Name(), err, byHand)
+		return none, coldStartErrorf("the archive %s does not restore: %w; %s, with --at or --incarnation of an earlier state", b.ArchiveName(), err, manualRestoreHint)
 	}
-	begins, err := a.begin()
+	begins, err := a.toSeedOptions()
 	if rehearses {
-		begins.Incarnation = rehearsal.Of(begins.Incarnation)
+		begins.Incarnation = rehearsal.IncarnationFor(begins.Incarnation)
 	}
 	if err == nil && begun != nil {
 		begins.Incarnation = begun.Incarnation
 	}
 	if err != nil {
 		b.seal.Lock()
-		return none, cannot("%w", err)
+		return none, coldStartErrorf("%w", err)
 	}
-	if c.isNews(fmt.Sprintf("read %d", a.report.Index)) {
+	if c.shouldLog(fmt.Sprintf("read %d", a.report.Index)) {
 		b.log.Warn("the newest state of the archive is whole", "incarnation", a.report.Incarnation, "index", a.report.Index, "snapshot", a.report.Snapshot.Created.Format(time.RFC3339),
-			"newest object", a.report.Newest.Format(time.RFC3339), "age", b.now().Sub(a.report.Newest).Round(time.Second), "secrets", a.report.Secrets, "policies", a.report.Policies)
-		if a.report.Ignored != "" {
-			b.log.Warn("the archive has objects that the cluster did not store; they were ignored", "objects", a.report.Ignored)
+			"newest object", a.report.NewestObjectTime.Format(time.RFC3339), "age", b.now().Sub(a.report.NewestObjectTime).Round(time.Second), "secrets", a.report.Secrets, "policies", a.report.Policies)
+		if a.report.IgnoredObjects != "" {
+			b.log.Warn("the archive has objects that the cluster did not store; they were ignored", "objects", a.report.IgnoredObjects)
 		}
 	}
 	return begins, nil
 }
 
-func newest(list []snapshot.Item) (t time.Time) {
+func latestModTime(list []snapshot.ObjectInfo) (t time.Time) {
 	for _, i := range list {
 		if i.Modified.After(t) {
 			t = i.Modified
@@ -139,12 +139,12 @@ func newest(list []snapshot.Item) (t time.Time) {
 	return t
 }
 
-// claimedByOthers returns an error if other peers have claimed the newest incarnation. It needs no
+// checkNotClaimedByOthers returns an error if other peers have claimed the newest incarnation. It needs no
 // keys, so a peer that must not begin does not ask for them.
-func (c *ColdStart) claimedByOthers(ctx context.Context, archive *snapshot.Archive, list []snapshot.Item, begun *cluster.Attempt) error {
-	var newest snapshot.Item
+func (c *ColdStart) checkNotClaimedByOthers(ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt) error {
+	var newest snapshot.ObjectInfo
 	for _, i := range list {
-		if i.Kind == snapshot.Claim && i.Incarnation > newest.Incarnation {
+		if i.Kind == snapshot.KindClaim && i.Incarnation > newest.Incarnation {
 			newest = i
 		}
 	}
@@ -152,73 +152,73 @@ func (c *ColdStart) claimedByOthers(ctx context.Context, archive *snapshot.Archi
 		return nil
 	}
 	claim, err := archive.ReadClaim(ctx, newest)
-	if err != nil || slices.Equal(claim.Peers, c.peers()) || begun != nil && begun.Nonce == claim.Nonce {
-		return nil // mayBegin checks it again, with the keys
+	if err != nil || slices.Equal(claim.Peers, c.peerList()) || begun != nil && begun.Nonce == claim.Nonce {
+		return nil // checkCanStartIncarnation checks it again, with the keys
 	}
 	// Names above the claimed incarnation may be forged.
-	return c.mayBegin(ctx, archive, slices.DeleteFunc(slices.Clone(list), func(i snapshot.Item) bool { return i.Incarnation > newest.Incarnation }), begun)
+	return c.checkCanStartIncarnation(ctx, archive, slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool { return i.Incarnation > newest.Incarnation }), begun)
 }
 
-// mayBegin checks that a new incarnation may follow the last one in the archive.
-func (c *ColdStart) mayBegin(ctx context.Context, archive *snapshot.Archive, list []snapshot.Item, begun *cluster.Attempt) error {
+// checkCanStartIncarnation checks that a new incarnation may follow the last one in the archive.
+func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snapshot.Archive, list []snapshot.ObjectInfo, begun *cluster.ColdStartAttempt) error {
 	id := list[0].Cluster
 	highest, last := snapshot.HighestIncarnation(list), snapshot.NewestIncarnation(list)
-	item, claimed := snapshot.ClaimOf(list, highest)
-	var claim snapshot.Claimed
+	item, claimed := snapshot.FindClaim(list, highest)
+	var claim snapshot.IncarnationClaim
 	if claimed {
 		var err error
 		if claim, err = archive.ReadClaim(ctx, item); err != nil {
-			return cannot("incarnation %d of cluster %x was claimed, and the claim cannot be read: %w; %s", highest, id, err, byHand)
+			return coldStartErrorf("incarnation %d of cluster %x was claimed, and the claim cannot be read: %w; %s", highest, id, err, manualRestoreHint)
 		}
 	}
 	ours := claimed && begun != nil && begun.Incarnation == highest && begun.Nonce == claim.Nonce
 	switch {
 	case last == 0:
-		return cannot("the archive %s has no snapshot: check its address; only for a new cluster, remove --restore-latest from all peers and name another place for its archive", c.Backup.Name())
+		return coldStartErrorf("the archive %s has no snapshot: check its address; only for a new cluster, remove --restore-latest from all peers and name another place for its archive", c.Backup.ArchiveName())
 	case ours && last < highest, begun != nil && highest < begun.Incarnation:
 		return nil
 	case claimed && last < highest:
-		return claimedBy(&snapshot.ClaimedError{By: claim})
+		return alreadyClaimedError(&snapshot.AlreadyClaimedError{By: claim})
 	case begun != nil:
 		others := "others"
 		if claimed {
 			others = fmt.Sprintf("%s of the peers %s", claim.By, strings.Join(claim.Peers, ","))
 		}
-		return cannot("this peer began to restore incarnation %d of cluster %x, and by now the archive is of incarnation %d, which %s began: %s", begun.Incarnation, id, highest, others, giveUp)
+		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, and by now the archive is of incarnation %d, which %s began: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
 	case last < highest:
-		return cannot("incarnation %d of cluster %x was begun and has no snapshot in the archive, so it is not known whether it is still alive somewhere; %s", highest, id, byHand)
-	case claimed && !slices.Equal(claim.Peers, c.peers()):
-		return cannot("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer does not restore it by itself. If those peers will never come back, %s", highest, id, strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), byHand)
+		return coldStartErrorf("incarnation %d of cluster %x was begun and has no snapshot in the archive, so it is not known whether it is still alive somewhere; %s", highest, id, manualRestoreHint)
+	case claimed && !slices.Equal(claim.Peers, c.peerList()):
+		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer does not restore it by itself. If those peers will never come back, %s", highest, id, strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), manualRestoreHint)
 	}
 	return nil
 }
 
-// fit checks once whether the store supports exclusive claims, so that only one peer can begin an
+// checkClaimSupport checks once whether the store supports exclusive claims, so that only one peer can begin an
 // incarnation.
-func (c *ColdStart) fit(ctx context.Context, archive *snapshot.Archive) error {
-	if !c.probed {
-		err := archive.CanClaim(ctx)
-		if err != nil && !errors.Is(err, snapshot.ErrNotExclusive) {
-			return cannot("what the archive's store does could not be found out: %w", err)
+func (c *ColdStart) checkClaimSupport(ctx context.Context, archive *snapshot.Archive) error {
+	if !c.isProbed {
+		err := archive.CheckClaimSupport(ctx)
+		if err != nil && !errors.Is(err, snapshot.ErrNoConditionalPut) {
+			return coldStartErrorf("what the archive's store does could not be found out: %w", err)
 		}
-		c.probed, c.unfit = true, err
+		c.isProbed, c.claimSupportErr = true, err
 	}
-	if c.unfit != nil {
-		return cannot("%w; %s", c.unfit, byHand)
+	if c.claimSupportErr != nil {
+		return coldStartErrorf("%w; %s", c.claimSupportErr, manualRestoreHint)
 	}
 	return nil
 }
 
-const giveUp = "to give that up, start it with another, empty --data-dir"
+const abandonRestoreHint = "to give that up, start it with another, empty --data-dir"
 
-func claimedBy(e *snapshot.ClaimedError) error {
-	return cannot("%w, and has not shipped anything since. If those peers are alive, the cluster is theirs; if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its stores) and start this peer with another, empty --data-dir, or else %s",
-		e, e.By.Cluster, e.By.Incarnation, byHand)
+func alreadyClaimedError(e *snapshot.AlreadyClaimedError) error {
+	return coldStartErrorf("%w, and has not shipped anything since. If those peers are alive, the cluster is theirs; if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its stores) and start this peer with another, empty --data-dir, or else %s",
+		e, e.By.Cluster, e.By.Incarnation, manualRestoreHint)
 }
 
-func (c *ColdStart) peers() (list []string) { return names(c.Peers) }
+func (c *ColdStart) peerList() (list []string) { return formatPeers(c.Peers) }
 
-func names(peers []cluster.Peer) (list []string) {
+func formatPeers(peers []cluster.Peer) (list []string) {
 	for _, p := range peers {
 		list = append(list, p.ID+"="+p.Address)
 	}
@@ -228,31 +228,31 @@ func names(peers []cluster.Peer) (list []string) {
 
 // unseal gets the keys for the archive: from this peer's memory, from the Keepers, or from the
 // given shares.
-func (c *ColdStart) unseal(ctx context.Context, r *Reading) (opened, error) {
+func (c *ColdStart) unseal(ctx context.Context, r *ReadOptions) (unsealedArchive, error) {
 	var tried []seal.State
-	o, err := r.unlock(ctx, c.Backup.seal, func(st seal.State) error {
+	o, err := r.openNewestKeyring(ctx, c.Backup.seal, func(st seal.State) error {
 		tried = append(tried, st)
 		ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 		defer cancel()
-		return c.Keys.UnsealFrom(ctx, st)
+		return c.KeyManager.UnsealFromArchive(ctx, st)
 	})
 	if err == nil {
 		tried = nil
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.waits = tried
+	c.candidateStates = tried
 	return o, err
 }
 
-// Give accepts a recovery share while this peer waits for the keys for the archive.
-func (c *ColdStart) Give(share types.RestoreRequest) (types.RestoreAnswer, error) {
+// SubmitShare accepts a recovery share while this peer waits for the keys for the archive.
+func (c *ColdStart) SubmitShare(share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
 	c.mu.Lock()
-	waits := c.waits
+	waits := c.candidateStates
 	c.mu.Unlock()
 	if len(waits) == 0 {
 		first := slices.MinFunc(c.Peers, func(a, b cluster.Peer) int { return strings.Compare(a.ID, b.ID) })
-		return types.RestoreAnswer{}, secret.Errorf(secret.CodeUnavailable, "this peer does not wait for shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
+		return types.SubmitShareResponse{}, secret.Errorf(secret.CodeUnavailable, "this peer does not wait for shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
 	}
 	// A writer to the archive can add keyrings of other share sets. The share tells which one is
 	// meant.
@@ -260,42 +260,42 @@ func (c *ColdStart) Give(share types.RestoreRequest) (types.RestoreAnswer, error
 		set := st.Committed
 		return share.Index >= 1 && share.Index <= len(set.Fingerprints) && set.Fingerprints[share.Index-1] == seal.ShareFingerprint(set.ID, share.Index, share.Share)
 	}
-	return c.Keys.Collect(waits[max(slices.IndexFunc(waits, fits), 0)], share)
+	return c.KeyManager.CollectShare(waits[max(slices.IndexFunc(waits, fits), 0)], share)
 }
 
-// Claim implements cluster.Origin.
-func (c *ColdStart) Claim(ctx context.Context, a cluster.Attempt) error {
-	if rehearsal.Is(a.Incarnation) {
+// Claim implements cluster.RestoreSource.
+func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error {
+	if rehearsal.IsIncarnation(a.Incarnation) {
 		detail := fmt.Sprintf("cluster %x, incarnation %d, a rehearsal", a.ClusterID, a.Incarnation)
-		return c.onRecord("cluster.restore", detail, func() error { return nil })
+		return c.runAudited("cluster.restore", detail, func() error { return nil })
 	}
-	archive, err := c.Backup.open()
+	archive, err := c.Backup.openArchive()
 	if err == nil {
-		err = c.onRecord("cluster.restore", fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {
-			return archive.Claim(ctx, snapshot.Claimed{Cluster: a.ClusterID, Incarnation: a.Incarnation, Nonce: a.Nonce, By: c.Backup.cfg.ID, Peers: names(a.Peers), When: c.Backup.now()})
+		err = c.runAudited("cluster.restore", fmt.Sprintf("cluster %x, incarnation %d", a.ClusterID, a.Incarnation), func() error {
+			return archive.Claim(ctx, snapshot.IncarnationClaim{Cluster: a.ClusterID, Incarnation: a.Incarnation, Nonce: a.Nonce, By: c.Backup.cfg.PeerID, Peers: formatPeers(a.Peers), When: c.Backup.now()})
 		})
 	}
 	if err == nil {
 		return nil
 	}
-	var other *snapshot.ClaimedError
+	var other *snapshot.AlreadyClaimedError
 	if errors.As(err, &other) {
 		c.Backup.seal.Lock()
-		return claimedBy(other)
+		return alreadyClaimedError(other)
 	}
-	return cannot("incarnation %d could not be claimed, which is tried again: %w", a.Incarnation, err)
+	return coldStartErrorf("incarnation %d could not be claimed, which is tried again: %w", a.Incarnation, err)
 }
 
-// onRecord runs act, and records it as caused by the setting restore-latest.
-func (c *ColdStart) onRecord(op, detail string, act func() error) error {
-	return c.Backup.door.OfOwnAccord("restore-latest", op, byRestoreLatest, detail, act)
+// runAudited runs act, and records it as caused by the setting restore-latest.
+func (c *ColdStart) runAudited(op, detail string, act func() error) error {
+	return c.Backup.auditor.RunSystemOp("restore-latest", op, causeRestoreLatest, detail, act)
 }
 
-// isNews reports whether text differs from the last logged step, and remembers it.
-func (c *ColdStart) isNews(text string) bool {
+// shouldLog reports whether text differs from the last logged step, and remembers it.
+func (c *ColdStart) shouldLog(text string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	news := c.said != text
-	c.said = text
+	news := c.lastLogged != text
+	c.lastLogged = text
 	return news
 }

@@ -22,30 +22,30 @@ import (
 // discards it. The log records the result.
 
 // Drill runs a drill on this peer, once for each id. It waits for the result until ctx ends.
-func (b *Backup) Drill(ctx context.Context, q types.ErrandRequest) (types.DrillAnswer, error) {
+func (b *Service) Drill(ctx context.Context, q types.JobRequest) (types.DrillResponse, error) {
 	id, err := types.ParseID(q.ID)
 	switch {
 	case err != nil:
-		return types.DrillAnswer{}, err
-	case b.cfg.Archive == "":
-		return types.DrillAnswer{}, errNoArchive
+		return types.DrillResponse{}, err
+	case b.cfg.ArchiveURL == "":
+		return types.DrillResponse{}, errNoArchive
 	case b.isRehearsal():
-		return types.DrillAnswer{}, errRehearsal
+		return types.DrillResponse{}, errRehearsal
 	}
-	if d := b.drillOnRecord(id); d != nil {
-		return drillOf(d), nil
+	if d := b.findRecordedDrill(id); d != nil {
+		return toDrillResponse(d), nil
 	}
-	d, done, err := b.drills.do(ctx, id, b.work.Go, func() (*fsmpb.Drill, error) { return b.drill(b.life, id) })
+	d, done, err := b.drillJob.startOrWait(ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) { return b.runDrill(b.ctx, id) })
 	switch {
 	case err != nil:
-		return types.DrillAnswer{}, err
+		return types.DrillResponse{}, err
 	case !done:
-		return types.DrillAnswer{ID: q.ID}, nil
+		return types.DrillResponse{ID: q.ID}, nil
 	}
-	return drillOf(d), nil
+	return toDrillResponse(d), nil
 }
 
-func (b *Backup) drillOnRecord(id [16]byte) *fsmpb.Drill {
+func (b *Service) findRecordedDrill(id [16]byte) *fsmpb.Drill {
 	for _, d := range b.replica.View().Drills() {
 		if string(d.Id) == string(id[:]) {
 			return d
@@ -54,10 +54,10 @@ func (b *Backup) drillOnRecord(id [16]byte) *fsmpb.Drill {
 	return nil
 }
 
-// drill restores the newest archived state into memory, with copies of this peer's keys, and
+// runDrill restores the newest archived state into memory, with copies of this peer's keys, and
 // records the result. An error means that there is no record, because the cause was not the
 // archive. For example, this peer was sealed, stops, or lost its leadership.
-func (b *Backup) drill(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
+func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
 	began := b.now()
 	report, err := b.restoreInMemory(ctx)
 	var ours *secret.Error
@@ -67,56 +67,56 @@ func (b *Backup) drill(ctx context.Context, id [16]byte) (*fsmpb.Drill, error) {
 	case errors.As(err, &ours):
 		return nil, ours
 	}
-	d := &fsmpb.Drill{Id: id[:], Peer: b.cfg.ID, Object: report.Name, Incarnation: report.Incarnation, Snapshot: report.Snapshot.Last, Last: report.Index,
+	d := &fsmpb.Drill{Id: id[:], Peer: b.cfg.PeerID, Object: report.SnapshotName, Incarnation: report.Incarnation, Snapshot: report.Snapshot.Last, Last: report.Index,
 		Secrets: uint64(report.Secrets), Versions: uint64(report.Versions), Policies: uint64(report.Policies), Entries: uint64(report.Entries),
 		Milliseconds: uint64(max(b.now().Sub(began), 0).Milliseconds())}
 	if err == nil {
-		d.DataHash = report.Data[:]
+		d.DataHash = report.DataHash[:]
 	} else {
-		d.Last, d.Reason = max(d.Last, d.Snapshot), shortReason(err)
+		d.Last, d.Reason = max(d.Last, d.Snapshot), truncateReason(err)
 		b.log.Error("the archive could not be restored in a drill: find out why, and have a new snapshot made ('spikectl snapshot save')", "error", err)
 	}
 	for {
 		step, cancel := context.WithTimeout(ctx, stepTimeout)
-		result, err := b.replica.Command(step, &fsmpb.Command{Op: &fsmpb.Command_RecordDrill{RecordDrill: &fsmpb.RecordDrill{Drill: d}}})
+		result, err := b.replica.ProposeCommand(step, &fsmpb.Command{Op: &fsmpb.Command_RecordDrill{RecordDrill: &fsmpb.RecordDrill{Drill: d}}})
 		cancel()
 		switch {
 		// Repeating is safe, because the state machine stores each id once.
 		case err != nil && wait.Sleep(ctx, time.Second):
 			continue
 		case err != nil:
-			return nil, replica.Unavailable(err)
+			return nil, replica.WrapUnavailable(err)
 		case result.Code == fsmpb.Code_SEALED:
-			return nil, errSealedMeanwhile
+			return nil, errSealedDuringDrill
 		case result.Code != fsmpb.Code_OK && result.Code != fsmpb.Code_CONFLICT:
 			return nil, fmt.Errorf("the state machine refused the record of a drill: %s %s", result.Code, result.Reason)
 		}
 		d.Index, d.Time = result.Index, b.now().UnixNano()
-		if recorded := b.drillOnRecord(id); recorded != nil {
+		if recorded := b.findRecordedDrill(id); recorded != nil {
 			d = recorded
 		}
 		return d, nil
 	}
 }
 
-var errSealedMeanwhile = &secret.Error{Code: secret.CodeSealed, Message: "this peer was sealed during the drill, of which nothing is on record"}
+var errSealedDuringDrill = &secret.Error{Code: secret.CodeSealed, Message: "this peer was sealed during the drill, of which nothing is on record"}
 
 // restoreInMemory reads the newest state of this cluster's archive and decrypts all of it. A
 // *secret.Error means that this peer could not even try. After other errors the report covers the
 // part that was read.
-func (b *Backup) restoreInMemory(ctx context.Context) (report Report, err error) {
+func (b *Service) restoreInMemory(ctx context.Context) (report Report, err error) {
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
 		return report, errNotFormed
 	}
-	archive, err := b.open()
+	archive, err := b.openArchive()
 	if err != nil {
 		return report, err
 	}
 	if err := b.checkSoleWriter(ctx, archive); err != nil {
 		return report, err
 	}
-	list, err := b.objects(ctx, archive)
+	list, err := b.listOwnObjects(ctx, archive)
 	if err != nil {
 		return report, err
 	}
@@ -124,43 +124,43 @@ func (b *Backup) restoreInMemory(ctx context.Context) (report Report, err error)
 	if errors.As(err, new(*snapshot.GapError)) {
 		// Segments that arrive during a listing may leave a gap in it: the list misses one and has the
 		// next. So list again.
-		if list, err = b.objects(ctx, archive); err == nil {
+		if list, err = b.listOwnObjects(ctx, archive); err == nil {
 			plan, err = snapshot.MakePlan(list, incarnation, 0)
 		}
 	}
-	if report = reportOf(id, plan); err != nil {
+	if report = reportFromPlan(id, plan); err != nil {
 		return report, err
 	}
 	// Read the state after the list, so that it has the keys of all listed objects.
-	st, err := b.state(ctx)
+	st, err := b.readSealState(ctx)
 	if err != nil {
-		return report, replica.Unavailable(err)
+		return report, replica.WrapUnavailable(err)
 	}
-	keys, state, err := b.seal.Reinstated(st)
+	keys, state, err := b.seal.WithArchivedKeys(st)
 	if err != nil {
-		return report, reinstateError(err)
+		return report, keysUnavailableError(err)
 	}
 	defer keys.Lock()
 	// The copies are locked together with this peer's keys.
-	ctx, cancel := b.while(ctx, func() bool { return !keys.Sealed() })
+	ctx, cancel := b.contextWhile(ctx, func() bool { return !keys.IsSealed() })
 	defer cancel()
-	a := &archivedState{seal: keys, state: state, machine: fsm.New(fsm.Options{Beside: b.replica.View()})}
-	if err = a.replay(ctx, Reading{Archive: archive, Cluster: id}, plan); keys.Sealed() {
-		err = errSealedMeanwhile
+	a := &archivedState{seal: keys, sealState: state, machine: fsm.New(fsm.Options{ShareWith: b.replica.View()})}
+	if err = a.replay(ctx, ReadOptions{Archive: archive, Cluster: id}, plan); keys.IsSealed() {
+		err = errSealedDuringDrill
 	}
 	return a.report, err
 }
 
-// reinstateError returns the reason why this peer cannot read archives now.
-func reinstateError(err error) error {
-	if e := replica.KeyError(err); secret.CodeOf(e) == secret.CodeSealed {
+// keysUnavailableError returns the reason why this peer cannot read archives now.
+func keysUnavailableError(err error) error {
+	if e := replica.TranslateSealError(err); secret.CodeOf(e) == secret.CodeSealed {
 		return e
 	}
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer has not got the newest root key yet; ask again, or another peer", Cause: err}
 }
 
-// shortReason shortens the text of an error to fit into the record.
-func shortReason(err error) string {
+// truncateReason shortens the text of an error to fit into the record.
+func truncateReason(err error) string {
 	text := strings.ToValidUTF8(err.Error(), "?")
 	if len(text) <= fsm.MaxDrillReason {
 		return text
@@ -172,27 +172,27 @@ func shortReason(err error) string {
 	return text + "…"
 }
 
-func drillOf(d *fsmpb.Drill) types.DrillAnswer {
-	return types.DrillAnswer{Done: true, ID: hex.EncodeToString(d.Id), OK: d.Reason == "", Reason: d.Reason, Peer: d.Peer, Object: d.Object, Incarnation: d.Incarnation, Snapshot: d.Snapshot,
+func toDrillResponse(d *fsmpb.Drill) types.DrillResponse {
+	return types.DrillResponse{Done: true, ID: hex.EncodeToString(d.Id), OK: d.Reason == "", Reason: d.Reason, Peer: d.Peer, Object: d.Object, Incarnation: d.Incarnation, Snapshot: d.Snapshot,
 		Index: d.Last, DataHash: hex.EncodeToString(d.DataHash), Secrets: d.Secrets, Versions: d.Versions, Policies: d.Policies, Entries: d.Entries,
 		Seconds: float64(d.Milliseconds) / 1000, Time: time.Unix(0, d.Time).UTC()}
 }
 
-// alarmDrill is on while the last drill is a failed one.
-const alarmDrill = "archive-drill-failed"
+// alarmDrillFailed is on while the last drill is a failed one.
+const alarmDrillFailed = "archive-drill-failed"
 
-// ShowDrills adds the last drill and the last successful one to a status.
-func ShowDrills(view *fsm.View, out *types.Status) {
+// AddDrillStatus adds the last drill and the last successful one to a status.
+func AddDrillStatus(view *fsm.View, out *types.Status) {
 	if d := LastDrill(view); d != nil {
-		answer := drillOf(d)
-		out.Drill = &answer
+		answer := toDrillResponse(d)
+		out.LastDrill = &answer
 		if !answer.OK {
-			out.Alarms = append(out.Alarms, types.Alarm{Kind: alarmDrill, Since: answer.Time, Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
+			out.Alarms = append(out.Alarms, types.Alarm{Kind: alarmDrillFailed, Since: answer.Time, Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
 				"; find out why, have a new snapshot made ('spikectl snapshot save'), and drill again ('spikectl snapshot drill')"})
 		}
 	}
 	if d := fsm.LastGoodDrill(view.Drills()); d != nil {
-		answer := drillOf(d)
-		out.Verified = &answer
+		answer := toDrillResponse(d)
+		out.LastSuccessfulDrill = &answer
 	}
 }

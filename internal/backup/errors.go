@@ -21,24 +21,24 @@ func archiveError(err error) error {
 	switch {
 	case err == nil, errors.As(err, &known):
 		return err
-	case errors.Is(err, snapshot.ErrNothing), errors.Is(err, snapshot.ErrNoKeyring):
+	case errors.Is(err, snapshot.ErrNoSnapshot), errors.Is(err, snapshot.ErrNoKeyring):
 		return conflict("archive_nothing", err.Error())
-	case errors.Is(err, snapshot.ErrTimes):
+	case errors.Is(err, snapshot.ErrUnreliableTimes):
 		return conflict("archive_times", err.Error())
 	case errors.As(err, new(*snapshot.ForkError)):
 		return conflict("archive_fork", err.Error()+"; name one with --incarnation")
 	case errors.As(err, &gap):
 		return conflict("archive_gap", err.Error())
-	case errors.Is(err, errRecord):
+	case errors.Is(err, errUndecryptableRecord):
 		return conflict("archive_keys", "a record of that state is under a key that this cluster does not have any more")
-	case errors.Is(err, snapshot.ErrForeign):
+	case errors.Is(err, snapshot.ErrHeaderMismatch):
 		return conflict("archive_foreign", err.Error())
-	case errors.Is(err, snapshot.ErrDamaged), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrNotFound), errors.Is(err, fsm.ErrCorruptSnapshot), errors.As(err, new(*fsm.ErrUnknownLevel)):
+	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrNotFound), errors.Is(err, fsm.ErrCorruptSnapshot), errors.As(err, new(*fsm.UnknownLevelError)):
 		return conflict("archive_damaged", err.Error())
 	case errors.Is(err, seal.ErrSealed):
-		return replica.KeyError(err)
+		return replica.TranslateSealError(err)
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
-		return errGivenUp(err)
+		return restoreAbortedError(err)
 	}
 	return &secret.Error{Code: secret.CodeUnavailable, Subject: "archive", Message: "the archive cannot be read now; nothing was changed", Reason: "archive_unreadable", Cause: err}
 }

@@ -19,26 +19,26 @@ var errRehearsal = &secret.Error{Code: secret.CodeConflict, Subject: "archive", 
 	Message: "this cluster is a rehearsal: it has no objects in the archive, and never writes there"}
 
 // isRehearsal reports whether this peer belongs to a rehearsal.
-func (b *Backup) isRehearsal() bool {
+func (b *Service) isRehearsal() bool {
 	_, incarnation, _ := b.cfg.Log.Identity()
-	return b.cfg.Rehearsal || rehearsal.Is(incarnation)
+	return b.cfg.Rehearsal || rehearsal.IsIncarnation(incarnation)
 }
 
-// mayWrite guards every store that this peer opens.
-func (b *Backup) mayWrite() error {
+// checkWritable guards every store that this peer opens.
+func (b *Service) checkWritable() error {
 	if b.isRehearsal() {
 		return errRehearsal
 	}
 	return nil
 }
 
-// awaitIdentity waits until this peer knows its incarnation. It returns false if the peer stops first.
-func (b *Backup) awaitIdentity() bool {
+// waitForClusterID waits until this peer knows its incarnation. It returns false if the peer stops first.
+func (b *Service) waitForClusterID() bool {
 	for {
 		if _, _, ok := b.cfg.Log.Identity(); ok {
 			return true
 		}
-		if !wait.Sleep(b.life, 50*time.Millisecond) {
+		if !wait.Sleep(b.ctx, 50*time.Millisecond) {
 			return false
 		}
 	}
@@ -47,58 +47,58 @@ func (b *Backup) awaitIdentity() bool {
 // AlarmSuperseded is on while the archive has a higher incarnation than the cluster that ships.
 const AlarmSuperseded = "archive-superseded"
 
-// supersededEvery is the time between two checks for a higher incarnation. Each is one short listing.
-const supersededEvery = 10 * time.Second
+// supersededCheckInterval is the time between two checks for a higher incarnation. Each is one short listing.
+const supersededCheckInterval = 10 * time.Second
 
-// supersession is a higher incarnation in the archive.
-type supersession struct {
-	by    uint64
-	since time.Time // time at which this peer first saw it
+// newerIncarnation is a higher incarnation in the archive.
+type newerIncarnation struct {
+	incarnation uint64
+	since       time.Time // time at which this peer first saw it
 }
 
-// runSuperseded checks for a higher incarnation while this peer ships the log.
-func (b *Backup) runSuperseded() {
+// runSupersededCheck checks for a higher incarnation while this peer ships the log.
+func (b *Service) runSupersededCheck() {
 	var archive *snapshot.Archive
 	recorded := false // a drill has recorded the current finding
-	for wait.Sleep(b.life, supersededEvery) {
+	for wait.Sleep(b.ctx, supersededCheckInterval) {
 		if b.shipper.Load() == nil {
-			b.superseded.Store(nil)
+			b.newerIncarnation.Store(nil)
 			continue
 		}
 		if archive == nil {
-			if archive, _ = b.open(); archive == nil {
-				continue // runShip reports it
+			if archive, _ = b.openArchive(); archive == nil {
+				continue // runLogShipper reports it
 			}
 		}
-		ctx, cancel := b.while(b.life, b.cares)
+		ctx, cancel := b.contextWhile(b.ctx, b.isUnsealedLeader)
 		// The shipper reports a store that fails. The last finding stays meanwhile.
-		if higher, err := b.findHigher(ctx, archive); err == nil {
+		if higher, err := b.findNewerIncarnation(ctx, archive); err == nil {
 			// The failed drill shows on all peers. Its record also reaches the archive, so that a
 			// restore can tell that this cluster was alive, even if no client writes.
-			recorded = higher != 0 && (recorded || b.drillBySchedule(ctx))
+			recorded = higher != 0 && (recorded || b.runScheduledDrill(ctx))
 		}
 		cancel()
 	}
 }
 
-// findHigher returns a higher incarnation that has written to the archive, or 0. It updates the alarm.
-func (b *Backup) findHigher(ctx context.Context, archive *snapshot.Archive) (uint64, error) {
+// findNewerIncarnation returns a higher incarnation that has written to the archive, or 0. It updates the alarm.
+func (b *Service) findNewerIncarnation(ctx context.Context, archive *snapshot.Archive) (uint64, error) {
 	id, incarnation, _ := b.cfg.Log.Identity()
-	higher, err := archive.HigherIncarnation(ctx, id, incarnation, cipher{b.seal})
-	switch known := b.superseded.Load(); {
+	higher, err := archive.HigherIncarnation(ctx, id, incarnation, sealCipher{b.seal})
+	switch known := b.newerIncarnation.Load(); {
 	case err != nil:
 	case higher == 0:
-		b.superseded.Store(nil)
-	case known == nil || known.by != higher:
-		b.superseded.Store(&supersession{by: higher, since: b.now()})
+		b.newerIncarnation.Store(nil)
+	case known == nil || known.incarnation != higher:
+		b.newerIncarnation.Store(&newerIncarnation{incarnation: higher, since: b.now()})
 		b.log.Error("another cluster with a higher incarnation has written to the archive", "incarnation", higher)
 	}
 	return higher, err
 }
 
 // checkSoleWriter returns an error if a restore from the archive would not choose this cluster.
-func (b *Backup) checkSoleWriter(ctx context.Context, archive *snapshot.Archive) error {
-	higher, err := b.findHigher(ctx, archive)
+func (b *Service) checkSoleWriter(ctx context.Context, archive *snapshot.Archive) error {
+	higher, err := b.findNewerIncarnation(ctx, archive)
 	switch {
 	case err != nil:
 		return err
@@ -109,27 +109,27 @@ func (b *Backup) checkSoleWriter(ctx context.Context, archive *snapshot.Archive)
 }
 
 // checkFork returns a *snapshot.ForkError if two incarnations wrote to the archive side by side.
-func (b *Backup) checkFork(ctx context.Context, archive *snapshot.Archive) error {
+func (b *Service) checkFork(ctx context.Context, archive *snapshot.Archive) error {
 	id, _, _ := b.cfg.Log.Identity()
 	list, err := archive.List(ctx, id)
 	if err != nil {
 		return err
 	}
-	ours, findings, err := snapshot.Examine(list, cipher{b.seal}, 0, snapshot.AnyIndex)
+	ours, findings, err := snapshot.VerifyNames(list, sealCipher{b.seal}, 0, snapshot.AnyIndex)
 	if err != nil {
 		return err
 	}
 	return archive.CheckFork(ctx, ours, findings.Forged)
 }
 
-func (b *Backup) supersededAlarm(a *types.ArchiveStatus) types.Alarm {
+func (b *Service) supersededAlarm(a *types.ArchiveStatus) types.Alarm {
 	id, own, _ := b.cfg.Log.Identity()
 	alarm := types.Alarm{Kind: AlarmSuperseded, Detail: fmt.Sprintf("another cluster was restored from the archive "+
 		"and has written to it as incarnation %d; this one is incarnation %d. A restore needs --incarnation now, "+
 		"and nothing is pruned. Find out which cluster the applications use, and stop the other. If this one stays, "+
 		"move v1/%x/%020d/ out of the archive, or give the peers a new --archive (docs/recovery.md)",
 		a.SupersededBy, own, id, a.SupersededBy)}
-	if s := b.superseded.Load(); s != nil {
+	if s := b.newerIncarnation.Load(); s != nil {
 		alarm.Since = s.since
 	}
 	return alarm

@@ -22,8 +22,8 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// Reading describes the state to read from an archive, and has the shares that open it.
-type Reading struct {
+// ReadOptions describes the state to read from an archive, and has the shares that open it.
+type ReadOptions struct {
 	Archive     *snapshot.Archive
 	Cluster     [16]byte // zero means the only cluster in the archive
 	Incarnation uint64   // 0 means the newest; a *snapshot.ForkError then means that it must be named
@@ -32,79 +32,79 @@ type Reading struct {
 	Time time.Time
 	// Shares open the newest keyring that is the cluster's. They must reach the threshold of its share
 	// set.
-	Shares   []types.RestoreRequest
-	Progress func(snapshot.Item)
+	Shares   []types.SubmitShareRequest
+	Progress func(snapshot.ObjectInfo)
 	Logger   *slog.Logger
 }
 
 // Report describes a state that was read from an archive.
 type Report struct {
-	Cluster     [16]byte
-	Incarnation uint64
-	Snapshot    snapshot.Header
-	Name        string // name of the snapshot's object
-	Segments    int
-	Entries     int    // entries that were applied to the snapshot
-	Index, Term uint64 // index and term of the resulting state
-	Level       uint32
-	Secrets     int
-	Versions    int
-	Policies    int
-	Data        [32]byte // hash of secrets and policies
-	// Newest is the time at which the newest object of the cluster was stored, by the store's clock.
+	Cluster      [16]byte
+	Incarnation  uint64
+	Snapshot     snapshot.Header
+	SnapshotName string // name of the snapshot's object
+	Segments     int
+	Entries      int    // entries that were applied to the snapshot
+	Index, Term  uint64 // index and term of the resulting state
+	Level        uint32
+	Secrets      int
+	Versions     int
+	Policies     int
+	DataHash     [32]byte // hash of secrets and policies
+	// NewestObjectTime is the time at which the newest object of the cluster was stored, by the store's clock.
 	// An archive cannot tell whether later objects were deleted.
-	Newest  time.Time
-	Objects []snapshot.Item // all objects of the cluster
-	// Ignored describes the objects that the cluster did not store, as far as these keys can tell. It
+	NewestObjectTime time.Time
+	Objects          []snapshot.ObjectInfo // all objects of the cluster
+	// IgnoredObjects describes the objects that the cluster did not store, as far as these keys can tell. It
 	// is empty if there are none.
-	Ignored string
+	IgnoredObjects string
 }
 
 // archivedState is a state from an archive, with the keys for its records.
 type archivedState struct {
-	report  Report
-	machine *fsm.Machine
-	seal    *seal.Seal
-	state   seal.State // state of the seal with the newest keyring
-	newest  *fsmpb.SnapshotHeader
-	highest uint64 // highest incarnation with an object in the archive
+	report             Report
+	machine            *fsm.Machine
+	seal               *seal.Seal
+	sealState          seal.State // state of the seal with the newest keyring
+	keyringHeader      *fsmpb.SnapshotHeader
+	highestIncarnation uint64 // highest incarnation with an object in the archive
 }
 
-// opened has the keys of an archive, and the objects that are the cluster's.
-type opened struct {
-	keys     *seal.Seal
-	state    seal.State // state of the seal with the newest keyring
-	newest   *fsmpb.SnapshotHeader
-	list     []snapshot.Item
-	findings snapshot.Findings
+// unsealedArchive has the keys of an archive, and the objects that are the cluster's.
+type unsealedArchive struct {
+	keys          *seal.Seal
+	sealState     seal.State // state of the seal with the newest keyring
+	keyringHeader *fsmpb.SnapshotHeader
+	objects       []snapshot.ObjectInfo
+	findings      snapshot.Findings
 }
 
-var errSeveralClusters = errors.New("the archive holds more than one cluster: name the one that is meant")
+var errMultipleClusters = errors.New("the archive holds more than one cluster: name the one that is meant")
 
-// Needs returns the state of the seal whose cluster and share set the shares must be of. It is that
+// NewestSealState returns the state of the seal whose cluster and share set the shares must be of. It is that
 // of the newest keyring that can be read, and not authenticated.
-func (r Reading) Needs(ctx context.Context) (name string, st seal.State, err error) {
-	_, rings, err := r.objects(ctx)
+func (r ReadOptions) NewestSealState(ctx context.Context) (name string, st seal.State, err error) {
+	_, rings, err := r.listObjects(ctx)
 	if err != nil {
 		return "", st, err
 	}
 	var first error
 	for _, item := range rings {
-		if st, _, err = r.keyring(ctx, item); err == nil {
+		if st, _, err = r.readKeyring(ctx, item); err == nil {
 			return item.Name, st, nil
 		}
 		if first == nil {
 			first = err
 		}
-		if !passable(err) {
+		if !canSkipKeyring(err) {
 			break
 		}
 	}
 	return "", st, first
 }
 
-// objects lists the objects of the cluster, believed or not, and its keyrings with the newest first.
-func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err error) {
+// listObjects lists the objects of the cluster, believed or not, and its keyrings with the newest first.
+func (r *ReadOptions) listObjects(ctx context.Context) (list, rings []snapshot.ObjectInfo, err error) {
 	list, err = r.Archive.List(ctx, r.Cluster)
 	if err != nil {
 		return nil, nil, err
@@ -114,7 +114,7 @@ func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err
 			r.Cluster = i.Cluster
 		}
 		if i.Cluster != r.Cluster {
-			return nil, nil, errSeveralClusters
+			return nil, nil, errMultipleClusters
 		}
 	}
 	if rings, err = snapshot.Keyrings(list); err != nil || r.Incarnation == 0 {
@@ -123,9 +123,9 @@ func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err
 	// After a fork, the newest keyring lacks the keys that the other incarnation has made since. No key is
 	// open yet, so all objects of older incarnations are unknown.
 	last := snapshot.NewestIncarnation(list)
-	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.Item) bool { return i.Incarnation < last })
+	newer := slices.DeleteFunc(slices.Clone(list), func(i snapshot.ObjectInfo) bool { return i.Incarnation < last })
 	if err = r.Archive.CheckFork(ctx, newer, list); errors.As(err, new(*snapshot.ForkError)) {
-		var own, others []snapshot.Item
+		var own, others []snapshot.ObjectInfo
 		for _, i := range rings {
 			if i.Incarnation == r.Incarnation {
 				own = append(own, i)
@@ -138,55 +138,55 @@ func (r *Reading) objects(ctx context.Context) (list, rings []snapshot.Item, err
 	return list, rings, err
 }
 
-func (r *Reading) keyring(ctx context.Context, item snapshot.Item) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
+func (r *ReadOptions) readKeyring(ctx context.Context, item snapshot.ObjectInfo) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	_, b, err := r.Archive.ReadKeyring(ctx, item)
 	if err != nil {
 		return st, nil, err
 	}
-	if st, pb, err = sealOf(b); err == nil && st.Cluster.ID != r.Cluster {
-		err = fmt.Errorf("%s: %w", item.Name, snapshot.ErrForeign)
+	if st, pb, err = decodeSealState(b); err == nil && st.Cluster.ID != r.Cluster {
+		err = fmt.Errorf("%s: %w", item.Name, snapshot.ErrHeaderMismatch)
 	}
 	return st, pb, err
 }
 
-// passable reports whether a keyring may be passed over after err. If the store did not answer, an
+// canSkipKeyring reports whether a keyring may be passed over after err. If the store did not answer, an
 // older keyring would hide newer objects.
-func passable(err error) bool {
+func canSkipKeyring(err error) bool {
 	return !errors.Is(err, snapshot.ErrUnavailable) && !errors.Is(err, snapshot.ErrForbidden) && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)
 }
 
-// unlock opens the newest keyring that is the cluster's, with keys that open gets for its state. A
+// openNewestKeyring opens the newest keyring that is the cluster's, with keys that open gets for its state. A
 // writer to the archive can add keyrings: invented ones, or old ones under a new name. They do not
 // open, or their names are not the cluster's, and the next one is tried.
-func (r *Reading) unlock(ctx context.Context, keys *seal.Seal, open func(seal.State) error) (o opened, err error) {
-	list, rings, err := r.objects(ctx)
+func (r *ReadOptions) openNewestKeyring(ctx context.Context, keys *seal.Seal, open func(seal.State) error) (o unsealedArchive, err error) {
+	list, rings, err := r.listObjects(ctx)
 	if err != nil {
 		return o, err
 	}
 	var first error
 	for _, item := range rings {
-		st, pb, err := r.keyring(ctx, item)
-		if err != nil && !passable(err) {
+		st, pb, err := r.readKeyring(ctx, item)
+		if err != nil && !canSkipKeyring(err) {
 			return o, err
 		}
 		if err == nil {
 			// With the root key from one keyring, the others of its share set open too.
-			if keys.Sealed() || keys.Follow(st) != nil {
+			if keys.IsSealed() || keys.ReloadKeyring(st) != nil {
 				err = open(st)
 			}
 		}
 		if err == nil {
-			o = opened{keys: keys, state: st, newest: pb}
-			if o.list, o.findings, err = snapshot.Examine(list, cipher{keys}, 0, snapshot.AnyIndex); err == nil && slices.Contains(o.list, item) {
+			o = unsealedArchive{keys: keys, sealState: st, keyringHeader: pb}
+			if o.objects, o.findings, err = snapshot.VerifyNames(list, sealCipher{keys}, 0, snapshot.AnyIndex); err == nil && slices.Contains(o.objects, item) {
 				return o, nil
 			}
-			err = errors.Join(err, fmt.Errorf("%s: %w", item.Name, snapshot.ErrForeign))
+			err = errors.Join(err, fmt.Errorf("%s: %w", item.Name, snapshot.ErrHeaderMismatch))
 		}
 		if ctx.Err() != nil {
 			return o, ctx.Err()
 		}
 		// Shares of another set say less than any other reason.
-		if first == nil || foreignShare(first) && !foreignShare(err) {
+		if first == nil || isForeignShareError(first) && !isForeignShareError(err) {
 			first = err
 		}
 	}
@@ -194,19 +194,19 @@ func (r *Reading) unlock(ctx context.Context, keys *seal.Seal, open func(seal.St
 	return o, first
 }
 
-func foreignShare(err error) bool {
+func isForeignShareError(err error) bool {
 	var known *secret.Error
 	return errors.As(err, &known) && known.Reason == "share_foreign"
 }
 
-// open reads the archive as r describes, and checks that each record decrypts. The caller locks the
+// loadState reads the archive as r describes, and checks that each record decrypts. The caller locks the
 // seal.
-func (r Reading) open(ctx context.Context) (*archivedState, error) {
+func (r ReadOptions) loadState(ctx context.Context) (*archivedState, error) {
 	o, err := r.unseal(ctx)
 	if err != nil {
 		return nil, err
 	}
-	a, err := r.openWith(ctx, o)
+	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
 		o.keys.Lock()
 	}
@@ -214,16 +214,16 @@ func (r Reading) open(ctx context.Context) (*archivedState, error) {
 }
 
 // unseal opens the newest keyring with the shares. The caller locks the seal.
-func (r *Reading) unseal(ctx context.Context) (opened, error) {
+func (r *ReadOptions) unseal(ctx context.Context) (unsealedArchive, error) {
 	if r.Logger == nil {
 		r.Logger = slog.New(slog.DiscardHandler)
 	}
 	keys := seal.New(seal.Config{Logger: r.Logger})
-	return r.unlock(ctx, keys, func(st seal.State) error {
-		collector := seal.NewCollector()
+	return r.openNewestKeyring(ctx, keys, func(st seal.State) error {
+		collector := seal.NewShareCollector()
 		defer collector.Close()
 		for _, share := range r.Shares {
-			if err := keymanager.Restorable(st, share); err != nil {
+			if err := keymanager.ValidateShare(st, share); err != nil {
 				return err
 			}
 			if _, err := collector.Add(st, share.Index, share.Share); err != nil {
@@ -234,37 +234,37 @@ func (r *Reading) unseal(ctx context.Context) (opened, error) {
 	})
 }
 
-// openWith is open with the given keys.
-func (r Reading) openWith(ctx context.Context, o opened) (*archivedState, error) {
+// loadStateWithKeys is open with the given keys.
+func (r ReadOptions) loadStateWithKeys(ctx context.Context, o unsealedArchive) (*archivedState, error) {
 	if r.Incarnation == 0 {
-		if err := r.Archive.CheckFork(ctx, o.list, o.findings.Forged); err != nil {
+		if err := r.Archive.CheckFork(ctx, o.objects, o.findings.Forged); err != nil {
 			return nil, err
 		}
 	}
-	a := &archivedState{seal: o.keys, machine: fsm.New(fsm.Options{}), state: o.state, newest: o.newest}
-	if err := a.read(ctx, r, o.list); err != nil {
+	a := &archivedState{seal: o.keys, machine: fsm.New(fsm.Options{}), sealState: o.sealState, keyringHeader: o.keyringHeader}
+	if err := a.read(ctx, r, o.objects); err != nil {
 		return nil, err
 	}
-	a.report.Newest, a.report.Objects, a.report.Ignored = newest(o.list), o.list, o.findings.String()
+	a.report.NewestObjectTime, a.report.Objects, a.report.IgnoredObjects = latestModTime(o.objects), o.objects, o.findings.String()
 	return a, nil
 }
 
-// begin turns the archived state into one that a cluster can begin with. The new incarnation is
+// toSeedOptions turns the archived state into one that a cluster can begin with. The new incarnation is
 // above all in the archive.
-func (a *archivedState) begin() (cluster.Seeding, error) {
+func (a *archivedState) toSeedOptions() (cluster.SeedOptions, error) {
 	view := a.machine.View()
 	index, term := view.Index(), view.Term()
-	state := proto.Clone(a.newest.Seal).(*fsmpb.SealState)
-	state.Keyring, state.Epochs = a.state.Keyring, replica.Epochs(a.state.Epochs)
-	if err := a.machine.Renew(state, a.newest.Incarnation); err != nil {
-		return cluster.Seeding{}, err
+	state := proto.Clone(a.keyringHeader.Seal).(*fsmpb.SealState)
+	state.Keyring, state.Epochs = a.sealState.Keyring, replica.EpochsToProto(a.sealState.Epochs)
+	if err := a.machine.PrepareSeed(state, a.keyringHeader.Incarnation); err != nil {
+		return cluster.SeedOptions{}, err
 	}
-	return cluster.Seeding{ClusterID: a.report.Cluster, Incarnation: max(a.highest, a.newest.Incarnation) + 1,
-		Index: a.report.Index + restoreGap, Term: term + 1, StateIndex: index, StateTerm: term, State: stateSnapshot{a.machine.View()}}, nil
+	return cluster.SeedOptions{ClusterID: a.report.Cluster, Incarnation: max(a.highestIncarnation, a.keyringHeader.Incarnation) + 1,
+		Index: a.report.Index + restoreIndexGap, Term: term + 1, StateIndex: index, StateTerm: term, State: stateSnapshot{a.machine.View()}}, nil
 }
 
-func (a *archivedState) read(ctx context.Context, r Reading, list []snapshot.Item) error {
-	if err := a.reinstate(); err != nil {
+func (a *archivedState) read(ctx context.Context, r ReadOptions, list []snapshot.ObjectInfo) error {
+	if err := a.loadArchivedKeys(); err != nil {
 		return err
 	}
 	if !r.Time.IsZero() {
@@ -280,52 +280,52 @@ func (a *archivedState) read(ctx context.Context, r Reading, list []snapshot.Ite
 	if err := a.replay(ctx, r, plan); err != nil {
 		return err
 	}
-	known := max(a.report.Incarnation, a.newest.Incarnation)
+	known := max(a.report.Incarnation, a.keyringHeader.Incarnation)
 	for _, i := range list {
-		if i.Incarnation <= known+maxLead {
-			a.highest = max(a.highest, i.Incarnation)
+		if i.Incarnation <= known+maxIncarnationJump {
+			a.highestIncarnation = max(a.highestIncarnation, i.Incarnation)
 		}
 	}
 	return nil
 }
 
-// maxLead is the greatest plausible distance between an incarnation in an object's name and the
-// authenticated ones. A restore raises the incarnation by less than 2^20. A name beyond maxLead was
+// maxIncarnationJump is the greatest plausible distance between an incarnation in an object's name and the
+// authenticated ones. A restore raises the incarnation by less than 2^20. A name beyond maxIncarnationJump was
 // forged, and must not use up the incarnations.
-const maxLead = 1 << 40
+const maxIncarnationJump = 1 << 40
 
-// reinstate makes all keys of the keyring usable. Older objects may need keys that the live peers
+// loadArchivedKeys makes all keys of the keyring usable. Older objects may need keys that the live peers
 // have archived.
-func (a *archivedState) reinstate() error {
-	keyring, epochs, err := a.seal.Reinstate(a.state)
+func (a *archivedState) loadArchivedKeys() error {
+	keyring, epochs, err := a.seal.ReactivateArchivedKeys(a.sealState)
 	if err != nil {
 		return err
 	}
-	a.state.Keyring, a.state.Epochs = keyring, epochs
-	return a.seal.Follow(a.state)
+	a.sealState.Keyring, a.sealState.Epochs = keyring, epochs
+	return a.seal.ReloadKeyring(a.sealState)
 }
 
-// reportOf returns the report that is known from the plan alone.
-func reportOf(cluster [16]byte, plan snapshot.Plan) Report {
-	return Report{Cluster: cluster, Incarnation: plan.Snapshot.Incarnation, Snapshot: snapshot.Header{Last: plan.Snapshot.Last}, Name: plan.Snapshot.Name, Segments: len(plan.Segments)}
+// reportFromPlan returns the report that is known from the plan alone.
+func reportFromPlan(cluster [16]byte, plan snapshot.RestorePlan) Report {
+	return Report{Cluster: cluster, Incarnation: plan.Snapshot.Incarnation, Snapshot: snapshot.Header{Last: plan.Snapshot.Last}, SnapshotName: plan.Snapshot.Name, Segments: len(plan.Segments)}
 }
 
 // replay reads the objects of the plan, and decrypts every record of the resulting state.
-func (a *archivedState) replay(ctx context.Context, r Reading, plan snapshot.Plan) error {
-	a.report = reportOf(r.Cluster, plan)
-	h, entries, err := r.Archive.Replay(ctx, plan, cipher{a.seal}, replayed{a.machine, r.Cluster}, r.Progress)
+func (a *archivedState) replay(ctx context.Context, r ReadOptions, plan snapshot.RestorePlan) error {
+	a.report = reportFromPlan(r.Cluster, plan)
+	h, entries, err := r.Archive.Replay(ctx, plan, sealCipher{a.seal}, replayTarget{a.machine, r.Cluster}, r.Progress)
 	if err != nil {
 		return err
 	}
 	view := a.machine.View()
 	a.report.Snapshot, a.report.Entries, a.report.Index, a.report.Term, a.report.Level = h, entries, plan.Last, view.Term(), view.Level()
 	a.report.Secrets, a.report.Policies = view.SecretCount(), view.PolicyCount()
-	a.report.Data, _ = view.Hashes()
+	a.report.DataHash, _ = view.Hashes()
 	return a.decryptAll(ctx)
 }
 
-// errRecord means that a record of the archive does not decrypt.
-var errRecord = errors.New("a record does not open under the keyring of the archive")
+// errUndecryptableRecord means that a record of the archive does not decrypt.
+var errUndecryptableRecord = errors.New("a record does not open under the keyring of the archive")
 
 // decryptAll decrypts every record of the state.
 func (a *archivedState) decryptAll(ctx context.Context) error {
@@ -336,10 +336,10 @@ func (a *archivedState) decryptAll(ctx context.Context) error {
 		clear(plain)
 		switch {
 		case err == nil:
-		case a.seal.Sealed():
+		case a.seal.IsSealed():
 			return seal.ErrSealed
 		default:
-			return fmt.Errorf("%w: %s of %x", errRecord, kind, token[:4])
+			return fmt.Errorf("%w: %s of %x", errUndecryptableRecord, kind, token[:4])
 		}
 		return ctx.Err()
 	}
@@ -375,8 +375,8 @@ func (a *archivedState) decryptAll(ctx context.Context) error {
 // Verify reads the state that r describes. It checks that each object is authentic, that the log
 // has no gap, that the hashes match those of the peer that wrote them, and that each record
 // decrypts. It changes nothing.
-func Verify(ctx context.Context, r Reading) (Report, error) {
-	a, err := r.open(ctx)
+func Verify(ctx context.Context, r ReadOptions) (Report, error) {
+	a, err := r.loadState(ctx)
 	if err != nil {
 		return Report{}, err
 	}
@@ -384,13 +384,13 @@ func Verify(ctx context.Context, r Reading) (Report, error) {
 	return a.report, nil
 }
 
-// replayed applies an archive to a state machine.
-type replayed struct {
+// replayTarget applies an archive to a state machine.
+type replayTarget struct {
 	*fsm.Machine
 	cluster [16]byte
 }
 
-func (m replayed) Restore(h snapshot.Header, r io.Reader) error {
+func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
 	if err := m.Machine.Restore(r); err != nil {
 		return err
 	}
@@ -398,12 +398,12 @@ func (m replayed) Restore(h snapshot.Header, r io.Reader) error {
 	id, _ := view.Cluster()
 	data, all := view.Hashes()
 	if view.Index() != h.Last || data != h.Data || all != h.All || [16]byte(id) != m.cluster {
-		return fmt.Errorf("%w: the state is not the one that its header describes", snapshot.ErrForeign)
+		return fmt.Errorf("%w: the state is not the one that its header describes", snapshot.ErrHeaderMismatch)
 	}
 	return nil
 }
 
-func (m replayed) Apply(e snapshot.LogEntry) error {
+func (m replayTarget) Apply(e snapshot.LogEntry) error {
 	commands, err := cluster.Entry{Index: e.Index, Term: e.Term, Data: e.Data}.Commands()
 	if err == nil {
 		_, err = m.Machine.Apply(e.Index, e.Term, commands)
@@ -416,18 +416,18 @@ type stateSnapshot struct{ view *fsm.View }
 
 func (s stateSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
 
-// restoreGap is more than the number of entries that the previous cluster can have committed after
+// restoreIndexGap is more than the number of entries that the previous cluster can have committed after
 // the last archived one. It corresponds to recoveryGap in package cluster.
-const restoreGap = 1 << 32
+const restoreIndexGap = 1 << 32
 
-// Seeding reads and verifies the state that r describes, and returns the data that a separate
+// PrepareSeed reads and verifies the state that r describes, and returns the data that a separate
 // cluster begins with. It changes nothing.
-func (r Reading) Seeding(ctx context.Context) (Report, cluster.Seeding, error) {
-	a, err := r.open(ctx)
+func (r ReadOptions) PrepareSeed(ctx context.Context) (Report, cluster.SeedOptions, error) {
+	a, err := r.loadState(ctx)
 	if err != nil {
-		return Report{}, cluster.Seeding{}, err
+		return Report{}, cluster.SeedOptions{}, err
 	}
 	defer a.seal.Lock()
-	seeding, err := a.begin()
+	seeding, err := a.toSeedOptions()
 	return a.report, seeding, err
 }

@@ -28,13 +28,13 @@ type PutFunc = func(ctx context.Context, path string, values secret.Values, expe
 // writes them with put, in the order of their paths. The code is refused once a selected secret has
 // changed, also by this restore. A new plan completes an interrupted one, because it skips the secrets
 // that have their archived value already.
-func (b *Backup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
-	progress func(types.RestoreLine)) (plan types.RestorePlan, err error) {
+func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
+	progress func(types.RestoreEvent)) (plan types.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
 		return plan, secret.Invalid("only", "give either a path or a prefix")
 	}
 	if q.Confirm != "" {
-		if q, err = targetOf(q); err != nil {
+		if q, err = targetFromCode(q); err != nil {
 			return plan, err
 		}
 	}
@@ -43,7 +43,7 @@ func (b *Backup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveReque
 		return plan, err
 	}
 	defer done()
-	if err := r.read(ctx, q); err != nil {
+	if err := r.readTarget(ctx, q); err != nil {
 		return plan, err
 	}
 	writes, err := r.selectSecrets(*q.Only)
@@ -54,24 +54,24 @@ func (b *Backup) RestoreSecrets(ctx context.Context, q types.RestoreArchiveReque
 		return plan, errSelectionOutdated
 	}
 	for i, w := range writes {
-		progress(types.RestoreLine{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
-		if err := r.write(ctx, w, put); err != nil {
-			return plan, stoppedAt(i, len(writes), err)
+		progress(types.RestoreEvent{Step: "writing", Done: uint64(i), Total: uint64(len(writes))})
+		if err := r.writeSecret(ctx, w, put); err != nil {
+			return plan, partialRestoreError(i, len(writes), err)
 		}
 	}
 	r.plan.RestoredAt = b.replica.View().Index()
 	return r.plan, nil
 }
 
-var errSelectionOutdated = restoreConflict("plan_outdated", "the code is not that of the plan as it would be now: "+
+var errSelectionOutdated = restoreConflictError("plan_outdated", "the code is not that of the plan as it would be now: "+
 	"a selected secret has changed since (also by a restore with this code), keys were sealed, or the plan had "+
 	"another --path or --prefix; this request changed nothing: make a new plan, without --confirm")
 
 // secretWrite is one secret that a restore writes.
 type secretWrite struct {
-	path     string
-	archived *fsmpb.Secret
-	expect   secret.Version // newest version in the cluster; 0 if there is none
+	path            string
+	archived        *fsmpb.Secret
+	expectedVersion secret.Version // newest version in the cluster; 0 if there is none
 }
 
 // selectSecrets returns the selected secrets whose archived value differs from the current one, and
@@ -79,8 +79,8 @@ type secretWrite struct {
 func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite, err error) {
 	p := &r.plan
 	var compared []string // current state of each selected secret
-	for archived := range r.opened.machine.View().Secrets() {
-		path, err := r.pathOf(archived)
+	for archived := range r.source.machine.View().Secrets() {
+		path, err := r.decryptPath(archived)
 		if err != nil {
 			return nil, err
 		}
@@ -92,18 +92,18 @@ func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite,
 			p.Deleted++
 			continue
 		}
-		current, _ := r.live.Secret(fsm.Token(archived.Token))
+		current, _ := r.liveView.Secret(fsm.Token(archived.Token))
 		expect, newest := secret.Version(fsm.NextVersion(current)-1), newestVersion(current)
 		// The time tells a version from one with the same number before a purge.
 		compared = append(compared, fmt.Sprintf("%x %d %t %d", archived.Token, expect, newest != nil, newest.GetCreated()))
 		switch {
 		case newest == nil:
-			p.SecretNames.Appear = append(p.SecretNames.Appear, path)
+			p.SecretNames.Added = append(p.SecretNames.Added, path)
 		case r.hasSameValue(archived, current):
 			p.Unchanged++
 			continue
 		default:
-			p.SecretNames.Change = append(p.SecretNames.Change, path)
+			p.SecretNames.Changed = append(p.SecretNames.Changed, path)
 		}
 		writes = append(writes, secretWrite{path, archived, expect})
 	}
@@ -113,10 +113,10 @@ func (r *liveRestore) selectSecrets(only types.Selection) (writes []secretWrite,
 				"choose an earlier state with --at", p.Index)}
 	}
 	slices.Sort(compared)
-	p.Only, p.Code = &only, restoreCode(*p, r.state, fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
+	p.Only, p.Code = &only, planCode(*p, r.sealState, fmt.Sprintf("%q %q %q\n", only.Path, only.Prefix, compared))
 	names := &p.SecretNames
-	p.SecretChanges = types.RecordChanges{Appear: uint64(len(names.Appear)), Change: uint64(len(names.Change))}
-	names.Appear, names.Change = firstNames(names.Appear), firstNames(names.Change)
+	p.SecretChanges = types.RecordChanges{Added: uint64(len(names.Added)), Changed: uint64(len(names.Changed))}
+	names.Added, names.Changed = sortAndLimitNames(names.Added), sortAndLimitNames(names.Changed)
 	slices.SortFunc(writes, func(x, y secretWrite) int { return strings.Compare(x.path, y.path) })
 	return writes, nil
 }
@@ -130,34 +130,34 @@ func newestVersion(s *fsmpb.Secret) *fsmpb.Version {
 }
 
 func (r *liveRestore) decrypt(kind replica.Kind, token []byte, version uint64, sealed []byte) ([]byte, error) {
-	return replica.Keys{Seal: r.opened.seal}.Decrypt(kind, fsm.Token(token), version, sealed)
+	return replica.Keys{Seal: r.source.seal}.Decrypt(kind, fsm.Token(token), version, sealed)
 }
 
-func (r *liveRestore) pathOf(s *fsmpb.Secret) (string, error) {
+func (r *liveRestore) decryptPath(s *fsmpb.Secret) (string, error) {
 	path, err := r.decrypt(replica.KindName, s.Token, 0, s.Name)
 	return string(path), err
 }
 
-// valueOf decrypts the newest version of a secret, which must not be deleted. The caller clears it.
-func (r *liveRestore) valueOf(s *fsmpb.Secret) ([]byte, error) {
+// decryptValue decrypts the newest version of a secret, which must not be deleted. The caller clears it.
+func (r *liveRestore) decryptValue(s *fsmpb.Secret) ([]byte, error) {
 	v := newestVersion(s)
 	return r.decrypt(replica.KindValue, s.Token, v.Version, v.Value)
 }
 
 // hasSameValue reports whether the newest versions of two secrets decrypt to the same value.
 func (r *liveRestore) hasSameValue(a, b *fsmpb.Secret) bool {
-	x, errX := r.valueOf(a)
+	x, errX := r.decryptValue(a)
 	defer clear(x)
-	y, errY := r.valueOf(b)
+	y, errY := r.decryptValue(b)
 	defer clear(y)
 	return errX == nil && errY == nil && bytes.Equal(x, y)
 }
 
-func (r *liveRestore) write(ctx context.Context, w secretWrite, put PutFunc) error {
+func (r *liveRestore) writeSecret(ctx context.Context, w secretWrite, put PutFunc) error {
 	if err := ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the request ended", Cause: err}
 	}
-	plain, err := r.valueOf(w.archived)
+	plain, err := r.decryptValue(w.archived)
 	if err != nil {
 		return err
 	}
@@ -170,11 +170,11 @@ func (r *liveRestore) write(ctx context.Context, w secretWrite, put PutFunc) err
 	if err != nil {
 		return err
 	}
-	return put(ctx, w.path, values, w.expect)
+	return put(ctx, w.path, values, w.expectedVersion)
 }
 
-// stoppedAt returns the error of a restore whose write failed after others had succeeded.
-func stoppedAt(written, total int, err error) error {
+// partialRestoreError returns the error of a restore whose write failed after others had succeeded.
+func partialRestoreError(written, total int, err error) error {
 	why := "a secret could not be written"
 	e := &secret.Error{Code: secret.CodeOf(err), Subject: "restore", Reason: "restore_incomplete", Cause: err}
 	if known := (*secret.Error)(nil); errors.As(err, &known) {
@@ -185,9 +185,9 @@ func stoppedAt(written, total int, err error) error {
 	return e
 }
 
-// namesOf returns the sorted names of records. A record that does not decrypt has the name "?", so that
+// recordNames returns the sorted names of records. A record that does not decrypt has the name "?", so that
 // damage does not prevent the restore that repairs it.
-func (r *liveRestore) namesOf(t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error)) types.RecordNames {
+func (r *liveRestore) recordNames(t fsm.ChangedTokens, name func(*fsm.View, fsm.Token) (string, error)) types.RecordNames {
 	list := func(in *fsm.View, tokens []fsm.Token) (names []string) {
 		for _, token := range tokens {
 			text, err := name(in, token)
@@ -196,16 +196,16 @@ func (r *liveRestore) namesOf(t fsm.ChangedTokens, name func(*fsm.View, fsm.Toke
 			}
 			names = append(names, text)
 		}
-		return firstNames(names)
+		return sortAndLimitNames(names)
 	}
-	archived := r.opened.machine.View()
-	return types.RecordNames{Appear: list(archived, t.Appear), Vanish: list(r.live, t.Vanish),
-		Change: list(archived, t.Change)}
+	archived := r.source.machine.View()
+	return types.RecordNames{Added: list(archived, t.Added), Removed: list(r.liveView, t.Removed),
+		Changed: list(archived, t.Changed)}
 }
 
 func (r *liveRestore) secretName(in *fsm.View, token fsm.Token) (string, error) {
 	s, _ := in.Secret(token)
-	return r.pathOf(s)
+	return r.decryptPath(s)
 }
 
 func (r *liveRestore) policyName(in *fsm.View, token fsm.Token) (string, error) {
@@ -221,8 +221,8 @@ func (r *liveRestore) policyName(in *fsm.View, token fsm.Token) (string, error) 
 	return body.Name, err
 }
 
-// firstNames sorts names, and returns as many as a plan may have.
-func firstNames(names []string) []string {
+// sortAndLimitNames sorts names, and returns as many as a plan may have.
+func sortAndLimitNames(names []string) []string {
 	slices.Sort(names)
 	return names[:min(len(names), types.MaxPlanNames)]
 }

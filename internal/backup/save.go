@@ -14,26 +14,26 @@ import (
 
 // Snapshots on request of an operator, into the archive or into a file.
 
-const callSave = "backup.save"
+const rpcSave = "backup.save"
 
 // Save asks the leader, which ships the log, to make a snapshot.
-func (b *Backup) Save(ctx context.Context, q types.ErrandRequest) (types.SnapshotAnswer, error) {
-	if b.cfg.Archive == "" {
-		return types.SnapshotAnswer{}, errNoArchive
+func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotResponse, error) {
+	if b.cfg.ArchiveURL == "" {
+		return types.SnapshotResponse{}, errNoArchive
 	}
 	if b.isRehearsal() {
-		return types.SnapshotAnswer{}, errRehearsal
+		return types.SnapshotResponse{}, errRehearsal
 	}
-	answer, err := rpc.Ask[types.ErrandRequest, types.SnapshotAnswer](ctx, b.cfg.Link, rpc.Leader, callSave, q)
+	answer, err := rpc.Call[types.JobRequest, types.SnapshotResponse](ctx, b.cfg.Transport, rpc.ToLeader, rpcSave, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
-	if errors.Is(err, rpc.ErrNoAnswer) {
+	if errors.Is(err, rpc.ErrNoResponse) {
 		err = &secret.Error{Code: secret.CodeUnavailable, Message: "the leader, which ships into the archive, does not answer; ask again", Cause: err}
 	}
 	return answer, err
 }
 
-// saveHere makes a snapshot on the peer that ships the log.
-func (b *Backup) saveHere(ctx context.Context, q types.ErrandRequest) (answer types.SnapshotAnswer, err error) {
+// handleSave makes a snapshot on the peer that ships the log.
+func (b *Service) handleSave(ctx context.Context, q types.JobRequest) (answer types.SnapshotResponse, err error) {
 	id, err := types.ParseID(q.ID)
 	if err != nil {
 		return answer, err
@@ -42,11 +42,11 @@ func (b *Backup) saveHere(ctx context.Context, q types.ErrandRequest) (answer ty
 	if s == nil {
 		return answer, &secret.Error{Code: secret.CodeUnavailable, Subject: "archive", Message: "no peer ships into the archive now, which takes a leader with its keys and --archive; see 'spikectl status'"}
 	}
-	item, done, err := b.saves.do(ctx, id, b.work.Go, func() (snapshot.Item, error) { return s.Save(b.life) })
+	item, done, err := b.saveJob.startOrWait(ctx, id, b.wg.Go, func() (snapshot.ObjectInfo, error) { return s.Save(b.ctx) })
 	if err != nil {
 		return answer, saveError(err)
 	}
-	return types.SnapshotAnswer{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
+	return types.SnapshotResponse{Done: done, Name: item.Name, Index: item.Last, Size: item.Size}, nil
 }
 
 // saveError returns the error that callers get if a snapshot could not be stored.
@@ -63,23 +63,23 @@ func saveError(err error) error {
 
 // Export writes the current state as a single-file archive. It includes everything that was
 // acknowledged before the call.
-func (b *Backup) Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error {
-	if b.door.Sealed() {
+func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error {
+	if b.auditor.Sealed() {
 		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys to write an archive with"}
 	}
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
 		return errNotFormed
 	}
-	if _, err := b.replica.Fresh(ctx); err != nil {
+	if _, err := b.replica.LinearizableView(ctx); err != nil {
 		return err
 	}
-	if err := os.MkdirAll(b.cfg.Spool, 0o700); err != nil {
+	if err := os.MkdirAll(b.cfg.SpoolDir, 0o700); err != nil {
 		return err
 	}
-	cfg := snapshot.ShipperConfig{Source: source{b}, Cipher: cipher{b.seal}, Cluster: id, Incarnation: incarnation, Peer: b.cfg.ID, Now: b.now,
+	cfg := snapshot.ShipperConfig{Source: shipperSource{b}, Cipher: sealCipher{b.seal}, Cluster: id, Incarnation: incarnation, Peer: b.cfg.PeerID, Now: b.now,
 		IsTimeKnown: b.cfg.IsTimeKnown}
-	_, err := snapshot.Export(ctx, cfg, b.cfg.Spool, begin)
+	_, err := snapshot.Export(ctx, cfg, b.cfg.SpoolDir, begin)
 	return err
 }
 

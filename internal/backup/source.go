@@ -14,20 +14,20 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// source gives a Shipper access to this peer.
-type source struct{ b *Backup }
+// shipperSource gives a Shipper access to this peer.
+type shipperSource struct{ b *Service }
 
-func (s source) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
+func (s shipperSource) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
 	return s.b.cfg.Log.Entries(after, maxBytes)
 }
 
-func (s source) State() (snapshot.Header, func(io.Writer) error) {
+func (s shipperSource) State() (snapshot.Header, func(io.Writer) error) {
 	view := s.b.replica.View()
 	return stateHeader(view), view.WriteSnapshot
 }
 
 func stateHeader(view *fsm.View) (h snapshot.Header) {
-	if !view.Founded() {
+	if !view.IsBootstrapped() {
 		return h
 	}
 	h.Last, h.Term, h.Level = view.Index(), view.Term(), view.Level()
@@ -35,27 +35,27 @@ func stateHeader(view *fsm.View) (h snapshot.Header) {
 	return h
 }
 
-func (s source) Keyring() ([]byte, uint64) {
+func (s shipperSource) Keyring() ([]byte, uint64) {
 	view := s.b.replica.View()
 	if view.Seal().Committed == nil {
 		return nil, view.Index()
 	}
-	return encodeSeal(view), view.Index()
+	return encodeSealState(view), view.Index()
 }
 
-func (s source) Committed(ctx context.Context) (uint64, error) {
+func (s shipperSource) Committed(ctx context.Context) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	view, err := s.b.replica.Fresh(ctx)
+	view, err := s.b.replica.LinearizableView(ctx)
 	if err != nil {
 		return 0, err
 	}
 	return view.Index(), nil
 }
 
-// objects lists the archived objects that this cluster stored. The caller has the keys in its own
+// listOwnObjects lists the archived objects that this cluster stored. The caller has the keys in its own
 // seal.
-func (b *Backup) objects(ctx context.Context, archive *snapshot.Archive) ([]snapshot.Item, error) {
+func (b *Service) listOwnObjects(ctx context.Context, archive *snapshot.Archive) ([]snapshot.ObjectInfo, error) {
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {
 		return nil, errNotFormed
@@ -64,17 +64,17 @@ func (b *Backup) objects(ctx context.Context, archive *snapshot.Archive) ([]snap
 	if err != nil {
 		return nil, err
 	}
-	committed, err := source{b}.Committed(ctx)
+	committed, err := shipperSource{b}.Committed(ctx)
 	if err != nil {
-		return nil, replica.Unavailable(err)
+		return nil, replica.WrapUnavailable(err)
 	}
-	ours, _, err := snapshot.Examine(list, cipher{b.seal}, incarnation, committed)
+	ours, _, err := snapshot.VerifyNames(list, sealCipher{b.seal}, incarnation, committed)
 	return ours, err
 }
 
-// encodeSeal returns the body of a keyring object: the data that opens the keyring when shares are
+// encodeSealState returns the body of a keyring object: the data that opens the keyring when shares are
 // added.
-func encodeSeal(view *fsm.View) []byte {
+func encodeSealState(view *fsm.View) []byte {
 	id, incarnation := view.Cluster()
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(&fsmpb.SnapshotHeader{Level: view.Level(), ClusterId: id, Incarnation: incarnation, Seal: view.Seal()})
 	if err != nil {
@@ -84,13 +84,13 @@ func encodeSeal(view *fsm.View) []byte {
 	return b
 }
 
-// sealOf decodes the result of encodeSeal.
-func sealOf(b []byte) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
+// decodeSealState decodes the result of encodeSealState.
+func decodeSealState(b []byte) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	pb = new(fsmpb.SnapshotHeader)
 	if err := proto.Unmarshal(b, pb); err != nil || len(pb.ClusterId) != 16 || pb.Seal.GetCommitted() == nil || pb.Level > fsm.Level {
 		return st, nil, fmt.Errorf("%w: the keyring's state of the seal", snapshot.ErrFormat)
 	}
-	st = replica.SealStateOf(pb.Seal, pb.ClusterId, pb.Incarnation)
+	st = replica.SealStateFromProto(pb.Seal, pb.ClusterId, pb.Incarnation)
 	if err := st.Committed.Validate(); err != nil {
 		return st, nil, fmt.Errorf("%w: %w", snapshot.ErrFormat, err)
 	}

@@ -22,89 +22,89 @@ import (
 // and then replace the current ones.
 
 const (
-	// stageBytes is the size of a chunk. With its frame it still fits into one entry.
-	stageBytes = 250 << 10
-	// commitTries bounds the attempts to commit. An attempt fails if the keyring has changed.
-	commitTries = 5
-	// stagePatience is the time for which the log may accept nothing.
-	stagePatience = 30 * time.Second
-	// shipPatience is the time for which the archive may accept nothing while a restore waits for
+	// stageChunkBytes is the size of a chunk. With its frame it still fits into one entry.
+	stageChunkBytes = 250 << 10
+	// maxCommitAttempts bounds the attempts to commit. An attempt fails if the keyring has changed.
+	maxCommitAttempts = 5
+	// stageTimeout is the time for which the log may accept nothing.
+	stageTimeout = 30 * time.Second
+	// shipTimeout is the time for which the archive may accept nothing while a restore waits for
 	// it.
-	shipPatience = 20 * time.Second
+	shipTimeout = 20 * time.Second
 )
 
-// carryOut stages the archived records and then replaces the current ones.
-func (r *liveRestore) carryOut(ctx context.Context) (err error) {
-	view := r.opened.machine.View()
-	begin := view.BeginRestore(r.id, [16]byte(r.request))
+// execute stages the archived records and then replaces the current ones.
+func (r *liveRestore) execute(ctx context.Context) (err error) {
+	view := r.source.machine.View()
+	begin := view.BeginRestore(r.id, [16]byte(r.codeHash))
 	defer func() {
 		if err != nil {
-			err = r.giveUp(ctx, err)
+			err = r.abort(ctx, err)
 		}
 	}()
-	opened, err := r.propose(ctx, &fsmpb.Command{Basis: replica.Basis(r.state.Generation), Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
+	opened, err := r.propose(ctx, &fsmpb.Command{Basis: replica.SealBasis(r.sealState.Generation), Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
 	if err != nil {
 		return err
 	}
-	r.begun = opened.Index
+	r.beginIndex = opened.Index
 	failpoint.Hit(failpoint.NodeRestoreBegin)
 	if err := r.stage(ctx, view, begin); err != nil {
 		if secret.CodeOf(err) == secret.CodeInternal {
-			return errGivenUp(err)
+			return restoreAbortedError(err)
 		}
 		return err
 	}
 	if ctx.Err() != nil {
-		return errGivenUp(ctx.Err())
+		return restoreAbortedError(ctx.Err())
 	}
 	failpoint.Hit(failpoint.NodeRestoreCommitBefore)
 	// From here on the restore continues even if the caller leaves, because its outcome must become
 	// known.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*stagePatience)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*stageTimeout)
 	defer cancel()
-	r.commits = true
+	r.commitSent = true
 	return r.commit(ctx, begin)
 }
 
-// giveUp abandons a restore that failed with cause, even if the caller has left. An abandoned
-// restore can never be committed, so its outcome is certain then. giveUp returns nil if the plan
+// abort abandons a restore that failed with cause, even if the caller has left. An abandoned
+// restore can never be committed, so its outcome is certain then. abort returns nil if the plan
 // was carried out after all, by this attempt or by another one with the same code.
-func (r *liveRestore) giveUp(ctx context.Context, cause error) error {
+func (r *liveRestore) abort(ctx context.Context, cause error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stepTimeout)
 	defer cancel()
 	_, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: r.id[:]}}})
-	done, unread := r.committed(ctx)
+	done, unread := r.checkCommitted(ctx)
 	switch {
 	case done:
 		return nil
-	case err == nil && secret.CodeOf(cause) == secret.CodeUnknown:
-		return errGivenUp(cause)
-	case err != nil && unread != nil && (r.commits || secret.CodeOf(cause) == secret.CodeConflict):
-		return &secret.Error{Code: secret.CodeUnknown, Message: "it could not be found out whether the restore was done: ask again with the same code, which says so", Cause: errors.Join(cause, unread)}
+	case err == nil && secret.CodeOf(cause) == secret.CodeOutcomeUnknown:
+		return restoreAbortedError(cause)
+	case err != nil && unread != nil && (r.commitSent || secret.CodeOf(cause) == secret.CodeConflict):
+		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "it could not be found out whether the restore was done: ask again with the same code, which says so", Cause: errors.Join(cause, unread)}
 	case err != nil && secret.CodeOf(err) != secret.CodeConflict:
 		r.b.log.Warn("the staging area of a restore that failed could not be cleared; the leader does it in some minutes", "error", err)
 	}
 	return cause
 }
 
-func errGivenUp(cause error) error {
+func restoreAbortedError(cause error) error {
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "the restore was given up; nothing was changed", Cause: cause}
 }
 
-// doneAt returns the index at which v was restored with this code, or 0.
-func (r *liveRestore) doneAt(v *fsm.View) uint64 {
-	if last := v.Restored(); last != nil && subtle.ConstantTimeCompare(last.Request, r.request) == 1 {
+// restoredIndex returns the index at which v was restored with this code, or 0.
+func (r *liveRestore) restoredIndex(v *fsm.View) uint64 {
+	if last := v.Restored(); last != nil && subtle.ConstantTimeCompare(last.Request, r.codeHash) == 1 {
 		return last.Index
 	}
 	return 0
 }
 
-// committed reports whether the last committed restore is the one with this code.
-func (r *liveRestore) committed(ctx context.Context) (bool, error) {
+// checkCommitted reports whether the last committed restore is the one with this code.
+func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
 	if _, err := r.b.replica.WaitRead(ctx); err != nil {
 		return false, err
 	}
-	at := r.doneAt(r.b.replica.View())
+	at := r.restoredIndex(r.b.replica.View())
 	if at == 0 {
 		return false, nil
 	}
@@ -116,54 +116,54 @@ func (r *liveRestore) committed(ctx context.Context) (bool, error) {
 // stage sends the records, one chunk at a time. Concurrent chunks would overtake one another. The
 // state machine refuses such a chunk only after all peers have stored it.
 func (r *liveRestore) stage(ctx context.Context, view *fsm.View, begin *fsmpb.BeginRestore) error {
-	step := types.RestoreLine{Step: "staging", Total: begin.Secrets + begin.Policies}
+	step := types.RestoreEvent{Step: "staging", Total: begin.Secrets + begin.Policies}
 	r.progress(step)
-	for c := range view.RestoreChunks(r.id, stageBytes) {
-		if err := cmp.Or(r.pace(ctx), context.Cause(ctx)); err != nil {
+	for c := range view.RestoreChunks(r.id, stageChunkBytes) {
+		if err := cmp.Or(r.throttleForShipper(ctx), context.Cause(ctx)); err != nil {
 			return err
 		}
 		result, err := r.propose(ctx, &fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: c}})
 		if err != nil {
 			return err
 		}
-		r.sent = result.Index
+		r.lastChunkIndex = result.Index
 		failpoint.Hit(failpoint.NodeRestoreChunk)
 		step.Done += uint64(len(c.Secrets) + len(c.Policies))
 		r.progress(step)
 	}
-	return r.archived(ctx, r.begun)
+	return r.waitUntilArchived(ctx, r.beginIndex)
 }
 
-// pace waits until the archive has most of the log entries that the restore wrote. If the log were
+// throttleForShipper waits until the archive has most of the log entries that the restore wrote. If the log were
 // compacted before it is shipped, the archive would miss a part. Then the state that the restore
 // replaces could not be restored.
-func (r *liveRestore) pace(ctx context.Context) error {
-	if r.paced += stageBytes; r.paced < int(r.b.cfg.LogBytes)*3/8 {
+func (r *liveRestore) throttleForShipper(ctx context.Context) error {
+	if r.bytesSinceCheckpoint += stageChunkBytes; r.bytesSinceCheckpoint < int(r.b.cfg.LogCompactionBytes)*3/8 {
 		return nil
 	}
-	mark := r.marked
-	r.paced, r.marked = 0, r.sent
-	return r.archived(ctx, mark)
+	mark := r.checkpointIndex
+	r.bytesSinceCheckpoint, r.checkpointIndex = 0, r.lastChunkIndex
+	return r.waitUntilArchived(ctx, mark)
 }
 
-// archived waits until the archive has the log up to index.
-func (r *liveRestore) archived(ctx context.Context, index uint64) error {
+// waitUntilArchived waits until the archive has the log up to index.
+func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error {
 	if r.b.isRehearsal() { // it archives nothing
 		return nil
 	}
 	shipped, since := uint64(0), time.Now()
 	for {
 		now := uint64(0)
-		if _, a := r.b.cfg.Leader(); a != nil {
-			now = a.Shipped
+		if _, a := r.b.cfg.LeaderArchiveStatus(); a != nil {
+			now = a.ShippedIndex
 		}
 		switch {
 		case now >= index:
 			return nil
 		case now > shipped:
 			shipped, since = now, time.Now()
-		case time.Since(since) > shipPatience:
-			return restoreConflict("archive_behind", "the archive takes nothing of the log now, and what the restore would take away would not be in it; nothing was changed: see 'spikectl status'")
+		case time.Since(since) > shipTimeout:
+			return restoreConflictError("archive_behind", "the archive takes nothing of the log now, and what the restore would take away would not be in it; nothing was changed: see 'spikectl status'")
 		}
 		select {
 		case <-ctx.Done():
@@ -178,53 +178,53 @@ func (r *liveRestore) archived(ctx context.Context, index uint64) error {
 // because keys may have been pruned.
 func (r *liveRestore) commit(ctx context.Context, begin *fsmpb.BeginRestore) error {
 	for try := 1; ; try++ {
-		if err := r.awaitRootKey(); err != nil {
+		if err := r.waitForRootKey(); err != nil {
 			return err
 		}
-		replaces := sha256.Sum256(r.state.Keyring)
-		set := r.state.Committed.ID
-		result, err := r.propose(ctx, &fsmpb.Command{Basis: replica.Basis(r.state.Generation), Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
+		replaces := sha256.Sum256(r.sealState.Keyring)
+		set := r.sealState.Committed.ID
+		result, err := r.propose(ctx, &fsmpb.Command{Basis: replica.SealBasis(r.sealState.Generation), Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 			Id: r.id[:], DataHash: begin.DataHash,
-			Keyring: &fsmpb.ReplaceKeyring{Committed: set[:], Replaces: replaces[:], Keyring: r.opened.state.Keyring, Epochs: replica.Epochs(r.opened.state.Epochs)}}}})
+			Keyring: &fsmpb.ReplaceKeyring{Committed: set[:], Replaces: replaces[:], Keyring: r.source.sealState.Keyring, Epochs: replica.EpochsToProto(r.source.sealState.Epochs)}}}})
 		if err == nil {
 			failpoint.Hit(failpoint.NodeRestoreCommitAfter)
 			r.plan.RestoredAt = result.Index
 			// Wait until this peer has applied it, so that the caller's next read shows it.
-			_, _ = r.committed(ctx)
+			_, _ = r.checkCommitted(ctx)
 			return nil
 		}
-		if result.GetCode() != fsmpb.Code_CONFLICT || try == commitTries {
+		if result.GetCode() != fsmpb.Code_CONFLICT || try == maxCommitAttempts {
 			return err
 		}
-		if len(result.GetCurrent().GetPendingSet()) > 0 && !wait.Sleep(r.b.life, time.Second) {
+		if len(result.GetCurrent().GetPendingSet()) > 0 && !wait.Sleep(r.b.ctx, time.Second) {
 			return err
 		}
-		if err := r.renew(ctx); err != nil {
+		if err := r.reloadKeys(ctx); err != nil {
 			return err
 		}
 	}
 }
 
-// awaitRootKey waits briefly until every serving peer can open the keyring of the commit. After a
+// waitForRootKey waits briefly until every serving peer can open the keyring of the commit. After a
 // rekey, that usually takes a moment.
-func (r *liveRestore) awaitRootKey() error {
+func (r *liveRestore) waitForRootKey() error {
 	for try := 1; ; try++ {
-		err := r.b.cfg.MayChangeKeys()
-		if err == nil || try == commitTries || !wait.Sleep(r.b.life, time.Second) {
+		err := r.b.cfg.CheckKeyChangeAllowed()
+		if err == nil || try == maxCommitAttempts || !wait.Sleep(r.b.ctx, time.Second) {
 			return err
 		}
 	}
 }
 
-// renew reads the current keyring, and verifies the staged records with it.
-func (r *liveRestore) renew(ctx context.Context) error {
-	keys, state, err := r.reinstate(ctx)
+// reloadKeys reads the current keyring, and verifies the staged records with it.
+func (r *liveRestore) reloadKeys(ctx context.Context) error {
+	keys, state, err := r.loadKeys(ctx)
 	if err != nil {
 		return err
 	}
-	r.opened.seal.Lock()
-	r.opened.seal, r.opened.state = keys, state
-	return archiveError(r.opened.decryptAll(ctx))
+	r.source.seal.Lock()
+	r.source.seal, r.source.sealState = keys, state
+	return archiveError(r.source.decryptAll(ctx))
 }
 
 // propose sends a command of the restore until it gets an answer. Each of these commands may be
@@ -235,18 +235,18 @@ func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsm
 	unknown := false
 	for {
 		attempt, cancel := context.WithTimeout(ctx, stepTimeout)
-		result, err := r.b.replica.Command(attempt, command)
+		result, err := r.b.replica.ProposeCommand(attempt, command)
 		cancel()
 		if err == nil {
-			return result, refusedRestore(result)
+			return result, restoreResultError(result)
 		}
 		code := secret.CodeOf(err)
-		unknown = unknown || code == secret.CodeUnknown
-		if code == secret.CodeTooLarge || r.b.life.Err() != nil || ctx.Err() != nil || time.Since(began) > stagePatience {
+		unknown = unknown || code == secret.CodeOutcomeUnknown
+		if code == secret.CodeTooLarge || r.b.ctx.Err() != nil || ctx.Err() != nil || time.Since(began) > stageTimeout {
 			if commits && unknown {
-				return nil, &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: the restore may or may not have been made; ask again with the same code, which says so", Cause: err}
+				return nil, &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the restore may or may not have been made; ask again with the same code, which says so", Cause: err}
 			}
-			return nil, errGivenUp(err)
+			return nil, restoreAbortedError(err)
 		}
 		select {
 		case <-ctx.Done():
@@ -255,24 +255,24 @@ func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsm
 	}
 }
 
-func refusedRestore(result *fsmpb.Result) error {
+func restoreResultError(result *fsmpb.Result) error {
 	switch result.Code {
 	case fsmpb.Code_OK:
 		return nil
 	case fsmpb.Code_SEALED:
-		return replica.KeyError(seal.ErrOperatorSealed)
+		return replica.TranslateSealError(seal.ErrOperatorSealed)
 	case fsmpb.Code_BASIS_MOVED:
-		return restoreConflict("plan_outdated", "the cluster was sealed, or something restored, since the plan was made; nothing was changed by this: ask for a new plan")
+		return restoreConflictError("plan_outdated", "the cluster was sealed, or something restored, since the plan was made; nothing was changed by this: ask for a new plan")
 	case fsmpb.Code_SUPERSEDED:
-		return restoreConflict("superseded", "another restore came in between, or this one was given up for want of progress; nothing was changed by this")
+		return restoreConflictError("superseded", "another restore came in between, or this one was given up for want of progress; nothing was changed by this")
 	case fsmpb.Code_CONFLICT:
-		return restoreConflict("keyring_moved", "keys are being rotated, or a share set is pending; nothing was changed: ask again when that is over")
+		return restoreConflictError("keyring_moved", "keys are being rotated, or a share set is pending; nothing was changed: ask again when that is over")
 	case fsmpb.Code_STATE_FULL:
 		return secret.Errorf(secret.CodeFull, "what the archive holds is over the limit of this cluster's state; raise state_limit_bytes first; nothing was changed")
 	}
 	return &secret.Error{Code: secret.CodeInternal, Message: "the restore was refused by the state machine; nothing was changed", Reason: result.Code.String(), Cause: errors.New(result.Reason)}
 }
 
-func restoreConflict(reason, message string) error {
+func restoreConflictError(reason, message string) error {
 	return &secret.Error{Code: secret.CodeConflict, Subject: "restore", Message: message, Reason: reason}
 }

@@ -65,8 +65,8 @@ func start(t *testing.T, voters int, offsets ...time.Duration) (list []*peer) {
 	for i, offset := range offsets {
 		p, id := &peer{all: all}, fmt.Sprint("nexus-", i)
 		p.cfg = clock.Config{ID: id, Voters: func() []string { return ids[:voters] },
-			Local:  func() time.Time { return time.Now().Add(time.Duration(p.offset.Load())) },
-			Logger: slog.New(slog.DiscardHandler)}
+			WallClock: func() time.Time { return time.Now().Add(time.Duration(p.offset.Load())) },
+			Logger:    slog.New(slog.DiscardHandler)}
 		p.reset(offset)
 		all[id], ids, list = p, append(ids, id), append(list, p)
 	}
@@ -107,7 +107,7 @@ func TestMinorityIsOutvoted(t *testing.T) {
 	}
 }
 
-func TestJumpChangesNothing(t *testing.T) {
+func TestWallClockJumpDoesNotChangeClusterTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := start(t, 3, 0, 0, 0)[0]
 		for jump, says := range map[time.Duration]string{year: "ahead of", -time.Hour: "1h0m0s behind"} {
@@ -117,7 +117,7 @@ func TestJumpChangesNothing(t *testing.T) {
 			}
 			<-time.After(time.Minute)
 			wantTime(t, p, 0)
-			if a := p.Alarms(); len(a) != 1 || a[0].Kind != clock.Alarm || !strings.Contains(a[0].Detail, says) {
+			if a := p.Alarms(); len(a) != 1 || a[0].Kind != clock.AlarmSkew || !strings.Contains(a[0].Detail, says) {
 				t.Errorf("alarms: %v", a)
 			}
 		}
@@ -128,7 +128,7 @@ func TestJumpChangesNothing(t *testing.T) {
 	})
 }
 
-func TestNoMajority(t *testing.T) {
+func TestAgreedFailsWithoutMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		list := start(t, 3, 0, 0, 0)
 		list[2].isDown.Store(true)
@@ -161,7 +161,7 @@ func TestTimesStayInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := start(t, 3, 0, 0, 0)[0]
 		logged := time.Now().Add(time.Second)
-		p.Changed(fsm.Delta{Acts: []fsm.Act{{Time: logged.UnixNano()}, {Time: logged.Add(year).UnixNano()}}})
+		p.Changed(fsm.Delta{Events: []fsm.SecretEvent{{Time: logged.UnixNano()}, {Time: logged.Add(year).UnixNano()}}})
 		if now := p.Now(); !now.Equal(logged) {
 			t.Errorf("now is %v, after a change at %v", now, logged)
 		}
@@ -172,7 +172,7 @@ func TestTimesStayInOrder(t *testing.T) {
 
 // One voter is down, and another restarts with a wrong clock. It dates by the time that the third carries,
 // but sets no deadlines by it.
-func TestRestartTakesOverTheCarriedTime(t *testing.T) {
+func TestRestartedPeerAdoptsClusterTime(t *testing.T) {
 	for _, offset := range []time.Duration{15 * time.Minute, -45 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			list := start(t, 3, 0, 0, 0)
@@ -193,7 +193,7 @@ func TestRestartTakesOverTheCarriedTime(t *testing.T) {
 	}
 }
 
-func TestCarriedTimeReplacesNoKnownTime(t *testing.T) {
+func TestAdoptedTimeNeverReplacesKnownTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		list := start(t, 3, 0, 0, 0)
 		list[2].isDown.Store(true)

@@ -8,21 +8,21 @@ import (
 
 // A hundred handshakes of one address wait for the processor. A later one of another address is next.
 // The test uses no sockets, because a client cannot tell that its handshake waits.
-func TestAddressesTakeTurns(t *testing.T) {
+func TestHandshakesShareCPUFairlyByAddress(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g := &Gate{unfinished: unfinished{limit: 1024, sources: map[source]*queue{}}}
-		g.computing[0] = make(chan struct{}, 1)
+		g := &Listener{pending: pendingHandshakes{limit: 1024, sources: map[source]*handshakeQueue{}}}
+		g.cpuSlots[0] = make(chan struct{}, 1)
 		computes := make(chan *conn)
 		arrive := func(network string) *conn {
-			c := &conn{gate: g, from: source{network: netip.MustParsePrefix(network)}}
-			g.unfinished.add(c)
+			c := &conn{listener: g, source: source{network: netip.MustParsePrefix(network)}}
+			g.pending.add(c)
 			go func() {
-				if err := c.compute(); err != nil {
+				if err := c.acquireCPU(); err != nil {
 					t.Error(err)
 				}
 				computes <- c
-				c.rest()
+				c.releaseCPU()
 			}()
 			synctest.Wait()
 			return c

@@ -19,7 +19,7 @@ func Create(name string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	if err = fill(file, content); err == nil {
+	if err = writeSyncClose(file, content); err == nil {
 		err = SyncDir(filepath.Dir(name))
 	}
 	if err != nil {
@@ -35,7 +35,7 @@ func Replace(name string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	if err = fill(file, content); err == nil {
+	if err = writeSyncClose(file, content); err == nil {
 		err = os.Rename(file.Name(), name)
 	}
 	if err != nil {
@@ -45,8 +45,8 @@ func Replace(name string, content []byte) error {
 	return SyncDir(filepath.Dir(name))
 }
 
-// fill writes content to a file, calls fsync, and closes the file.
-func fill(file *os.File, content []byte) error {
+// writeSyncClose writes content to a file, calls fsync, and closes the file.
+func writeSyncClose(file *os.File, content []byte) error {
 	_, err := file.Write(content)
 	return errors.Join(err, file.Sync(), file.Close())
 }

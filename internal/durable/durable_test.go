@@ -26,7 +26,7 @@ func only(t *testing.T, dir string) string {
 
 func TestCreate(t *testing.T) {
 	t.Parallel()
-	durabletest.Check(t, func(dir string) func() error {
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
 			name := filepath.Join(dir, "key")
 			if err := durable.Create(name, []byte("first")); err != nil {
@@ -46,7 +46,7 @@ func TestCreate(t *testing.T) {
 func TestReplace(t *testing.T) {
 	t.Parallel()
 	want := []string{"new", "previous", "new"} // on a good disk, and after each of the two failures
-	durabletest.Check(t, func(dir string) func() error {
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		name := filepath.Join(dir, "marker")
 		if err := durable.Replace(name, []byte("previous")); err != nil {
 			t.Fatal(err)
@@ -65,7 +65,7 @@ func TestReplace(t *testing.T) {
 // The second call finds no file. It still calls fsync, because the first one may have failed there.
 func TestRemove(t *testing.T) {
 	t.Parallel()
-	durabletest.Check(t, func(dir string) func() error {
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		name := filepath.Join(dir, "mark")
 		if err := durable.Create(name, []byte("mark")); err != nil {
 			t.Fatal(err)
@@ -82,7 +82,7 @@ func TestRemove(t *testing.T) {
 
 func TestMkdirAll(t *testing.T) {
 	t.Parallel()
-	durabletest.Check(t, func(dir string) func() error {
+	durabletest.CheckFsyncs(t, func(dir string) func() error {
 		return func() error {
 			err := durable.MkdirAll(dir + "/a/b/")
 			if info, missing := os.Stat(dir + "/a/b"); (err == nil) != (missing == nil && info.Mode() == fs.ModeDir|0o700) {
@@ -93,7 +93,7 @@ func TestMkdirAll(t *testing.T) {
 	}, ".", "a")
 }
 
-func TestWhatIsInTheWay(t *testing.T) {
+func TestConflictingPathsFail(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	file, missing := filepath.Join(dir, "file"), filepath.Join(dir, "missing", "file")

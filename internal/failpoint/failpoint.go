@@ -17,8 +17,8 @@ package failpoint
 // not begun. "after" means that it is finished, as far as this process knows.
 type Name string
 
-// Freeze is the prefix of a step in the file at which the process must stop instead of dying.
-const Freeze = "freeze "
+// FreezePrefix is the prefix of a step in the file at which the process must stop instead of dying.
+const FreezePrefix = "freeze "
 
 // Steps of giving the cluster a share set. Init and rekey have the same steps.
 const (
@@ -100,9 +100,9 @@ const (
 
 // Steps of a cluster that begins from its archive.
 const (
-	ClusterColdClaimed Name = "cluster.cold.claimed" // the incarnation is claimed; no state is here
-	ClusterColdSeeded  Name = "cluster.cold.seeded"  // the state is here, and Raft has not run
-	ClusterColdTakeIn  Name = "cluster.cold.takein"  // Raft runs, and some peers are not members
+	ClusterColdClaimed  Name = "cluster.cold.claimed" // the incarnation is claimed; no state is here
+	ClusterColdSeeded   Name = "cluster.cold.seeded"  // the state is here, and Raft has not run
+	ClusterColdAddPeers Name = "cluster.cold.takein"  // Raft runs, and some peers are not members
 )
 
 // All lists every step. A test kills a process at each of them.
@@ -116,5 +116,5 @@ var All = []Name{
 	ClusterLogBefore, ClusterLogAfter, ClusterVoteBefore, ClusterVoteAfter, ClusterApplyBefore, ClusterApplyAfter,
 	ClusterSnapshotBefore, ClusterSnapshotAfter, ClusterRestoreBefore, ClusterRestoreAfter,
 	ClusterReadConfirmed, ClusterReadApplied, SnapshotPutBefore, SnapshotPutAfter,
-	ClusterColdClaimed, ClusterColdSeeded, ClusterColdTakeIn,
+	ClusterColdClaimed, ClusterColdSeeded, ClusterColdAddPeers,
 }

@@ -15,8 +15,8 @@ import (
 // Enabled reports whether this build has failpoints.
 const Enabled = true
 
-// Variable is the environment variable that names the steps at which to die.
-const Variable = "SPIKE_FAILPOINT"
+// EnvVar is the environment variable that names the steps at which to die.
+const EnvVar = "SPIKE_FAILPOINT"
 
 var armed = struct {
 	sync.Mutex // guards left
@@ -24,7 +24,7 @@ var armed = struct {
 	file       string     // path of the file that names a step, or ""
 	die        func(Name) // tests of this package replace die and freeze
 	freeze     func(Name)
-}{left: parse(os.Getenv(Variable)), file: fileOf(os.Getenv(Variable)), die: kill, freeze: stop}
+}{left: parse(os.Getenv(EnvVar)), file: parseFileName(os.Getenv(EnvVar)), die: kill, freeze: stop}
 
 // Hit kills the process when SPIKE_FAILPOINT names the step, and the step was reached as often as
 // requested. When the file names the step, Hit kills or freezes the process.
@@ -37,7 +37,7 @@ func Hit(name Name) {
 	if armed.file != "" {
 		// The file is removed first, so that the process survives after a restart.
 		if text, err := os.ReadFile(armed.file); err == nil {
-			step, frozen := strings.CutPrefix(strings.TrimSpace(string(text)), Freeze)
+			step, frozen := strings.CutPrefix(strings.TrimSpace(string(text)), FreezePrefix)
 			if step == string(name) && os.Remove(armed.file) == nil {
 				if frozen {
 					armed.Unlock()
@@ -54,8 +54,8 @@ func Hit(name Name) {
 	}
 }
 
-// fileOf returns FILE from @FILE, or "".
-func fileOf(text string) string {
+// parseFileName returns FILE from @FILE, or "".
+func parseFileName(text string) string {
 	file, _ := strings.CutPrefix(text, "@")
 	if file == text {
 		return ""
@@ -80,7 +80,7 @@ func stop(name Name) {
 // the program survived the step.
 func parse(text string) map[Name]int {
 	left := map[Name]int{}
-	if text == "" || fileOf(text) != "" {
+	if text == "" || parseFileName(text) != "" {
 		return left
 	}
 	for word := range strings.SplitSeq(text, ",") {
@@ -89,11 +89,11 @@ func parse(text string) map[Name]int {
 		if counted {
 			var err error
 			if n, err = strconv.Atoi(count); err != nil || n < 1 {
-				panic(fmt.Sprintf("%s: %q: a count is a number from 1 on", Variable, word))
+				panic(fmt.Sprintf("%s: %q: a count is a number from 1 on", EnvVar, word))
 			}
 		}
 		if !slices.Contains(All, Name(name)) {
-			panic(fmt.Sprintf("%s: there is no step %q", Variable, name))
+			panic(fmt.Sprintf("%s: there is no step %q", EnvVar, name))
 		}
 		left[Name(name)] = n
 	}

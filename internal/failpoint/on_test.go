@@ -25,7 +25,7 @@ func TestDiesAtTheNamedHit(t *testing.T) {
 	}
 }
 
-func TestDiesOfAFileOnce(t *testing.T) {
+func TestFileTriggersKillOnce(t *testing.T) {
 	var died []Name
 	armed.die = func(n Name) { died = append(died, n) }
 	armed.file = filepath.Join(t.TempDir(), "armed")
@@ -42,13 +42,13 @@ func TestDiesOfAFileOnce(t *testing.T) {
 	}
 }
 
-func TestFreezesOfAFileOnce(t *testing.T) {
+func TestFileTriggersFreezeOnce(t *testing.T) {
 	var died, frozen []Name
 	armed.die = func(n Name) { died = append(died, n) }
 	armed.freeze = func(n Name) { frozen = append(frozen, n) }
 	armed.file = filepath.Join(t.TempDir(), "armed")
 	defer func() { armed.file = "" }()
-	if err := os.WriteFile(armed.file, []byte(Freeze+SealCommitBefore), 0o600); err != nil {
+	if err := os.WriteFile(armed.file, []byte(FreezePrefix+SealCommitBefore), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	Hit(SealCommitAfter)
@@ -59,7 +59,7 @@ func TestFreezesOfAFileOnce(t *testing.T) {
 	}
 }
 
-func TestRefusesWhatItDoesNotKnow(t *testing.T) {
+func TestUnknownStepPanics(t *testing.T) {
 	for _, text := range []string{"seal.nothing", "seal.commit.before@0", "seal.commit.before@x", ","} {
 		func() {
 			defer func() {

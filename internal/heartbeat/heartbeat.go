@@ -24,20 +24,20 @@ import (
 // assertion.
 type Transport struct {
 	*raft.NetworkTransport
-	loop  chan raft.RPC // to the main loop
-	done  chan struct{}
-	wg    sync.WaitGroup
-	once  sync.Once
-	peek  func() (Peek, bool)
-	grace time.Duration
+	loop      chan raft.RPC // to the main loop
+	done      chan struct{}
+	wg        sync.WaitGroup
+	once      sync.Once
+	raftState func() (RaftState, bool)
+	grace     time.Duration
 }
 
-// Grace is how long the product waits for the main loop before the responder may answer.
-const Grace = 8 * time.Millisecond
+// ResponderDelay is how long the product waits for the main loop before the responder may answer.
+const ResponderDelay = 8 * time.Millisecond
 
-// Peek is the part of Raft that the responder may see. Its methods only read, and are safe for
+// RaftState is the part of Raft that the responder may see. Its methods only read, and are safe for
 // concurrent use.
-type Peek interface {
+type RaftState interface {
 	State() raft.RaftState
 	LeaderWithID() (raft.ServerAddress, raft.ServerID)
 	LastIndex() uint64
@@ -49,8 +49,8 @@ var _ raft.WithPreVote = (*Transport)(nil) // without this, pre-vote would be si
 
 // New returns a transport over inner. The responder waits for grace before it answers for the main
 // loop. The second result of peek is false until Raft runs. The caller must then call Run.
-func New(inner *raft.NetworkTransport, grace time.Duration, peek func() (Peek, bool)) *Transport {
-	return &Transport{NetworkTransport: inner, loop: make(chan raft.RPC), done: make(chan struct{}), peek: peek, grace: grace}
+func New(inner *raft.NetworkTransport, grace time.Duration, peek func() (RaftState, bool)) *Transport {
+	return &Transport{NetworkTransport: inner, loop: make(chan raft.RPC), done: make(chan struct{}), raftState: peek, grace: grace}
 }
 
 // Run begins to carry messages from the connections to the main loop. take gets each message first,
@@ -60,7 +60,7 @@ func (t *Transport) Run(take func(raft.RPC) bool) {
 		for {
 			select {
 			case rpc := <-t.NetworkTransport.Consumer():
-				if !take(rpc) && !t.Offer(rpc) {
+				if !take(rpc) && !t.Deliver(rpc) {
 					return
 				}
 			case <-t.done:
@@ -73,15 +73,15 @@ func (t *Transport) Run(take func(raft.RPC) bool) {
 // Consumer returns the channel from which the main loop receives its messages.
 func (t *Transport) Consumer() <-chan raft.RPC { return t.loop }
 
-// Loop returns the sending end of Consumer's channel. After Done is closed, the main loop no longer
+// MainLoop returns the sending end of Consumer's channel. After Done is closed, the main loop no longer
 // receives from it.
-func (t *Transport) Loop() chan<- raft.RPC { return t.loop }
+func (t *Transport) MainLoop() chan<- raft.RPC { return t.loop }
 
 // Done returns a channel that Close closes.
 func (t *Transport) Done() <-chan struct{} { return t.done }
 
-// Offer waits until the main loop accepts rpc. It returns false when the transport was closed.
-func (t *Transport) Offer(rpc raft.RPC) bool {
+// Deliver waits until the main loop accepts rpc. It returns false when the transport was closed.
+func (t *Transport) Deliver(rpc raft.RPC) bool {
 	select {
 	case t.loop <- rpc:
 		return true
@@ -92,7 +92,7 @@ func (t *Transport) Offer(rpc raft.RPC) bool {
 
 // SetHeartbeatHandler is called by the library. It ignores the library's handler, and sets its own.
 func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {
-	t.NetworkTransport.SetHeartbeatHandler(t.heartbeat)
+	t.NetworkTransport.SetHeartbeatHandler(t.handleHeartbeat)
 }
 
 // Close ends the transport. The library calls it when Raft has shut down.
@@ -104,8 +104,8 @@ func (t *Transport) Close() error {
 	return err
 }
 
-// heartbeat runs in the goroutine of a connection, which waits for the answer.
-func (t *Transport) heartbeat(rpc raft.RPC) {
+// handleHeartbeat runs in the goroutine of a connection, which waits for the answer.
+func (t *Transport) handleHeartbeat(rpc raft.RPC) {
 	timer := time.NewTimer(t.grace)
 	defer timer.Stop()
 	for {
@@ -138,7 +138,7 @@ func (t *Transport) respond(rpc raft.RPC) bool {
 	if !ok {
 		return false
 	}
-	r, ok := t.peek()
+	r, ok := t.raftState()
 	if !ok || r.State() != raft.Follower {
 		return false
 	}

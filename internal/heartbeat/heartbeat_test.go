@@ -25,19 +25,19 @@ func (f fixedRaft) LastIndex() uint64    { return 42 }
 func (f fixedRaft) CurrentTerm() uint64  { return f.term }
 func (f fixedRaft) AppliedIndex() uint64 { return 40 }
 
-// deaf is a network without other peers.
-type deaf struct{ net.Listener }
+// idleStream is a network without other peers.
+type idleStream struct{ net.Listener }
 
-func (deaf) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) {
+func (idleStream) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) {
 	return nil, errors.ErrUnsupported
 }
 
-func newDeaf(t *testing.T, grace time.Duration, p func() (Peek, bool)) *Transport {
+func newIdleTransport(t *testing.T, grace time.Duration, p func() (RaftState, bool)) *Transport {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	tr := New(raft.NewNetworkTransport(deaf{listener}, 1, time.Second, io.Discard), grace, p)
+	tr := New(raft.NewNetworkTransport(idleStream{listener}, 1, time.Second, io.Discard), grace, p)
 	tr.Run(func(raft.RPC) bool { return false })
 	t.Cleanup(func() { _ = tr.Close() })
 	return tr
@@ -52,7 +52,7 @@ func heartbeatOf(leader string, term uint64) (raft.RPC, chan raft.RPCResponse) {
 }
 
 // The responder answers only when the main loop would give the same answer and change nothing.
-func TestResponderRule(t *testing.T) {
+func TestResponderAnswersOnlyCurrentLeader(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		name   string
@@ -71,7 +71,7 @@ func TestResponderRule(t *testing.T) {
 		{"leader", fixedRaft{raft.Leader, "l", 7}, "l", 7, false},
 		{"shut down", fixedRaft{raft.Shutdown, "l", 7}, "l", 7, false},
 	} {
-		tr := &Transport{peek: func() (Peek, bool) { return tc.raft, true }}
+		tr := &Transport{raftState: func() (RaftState, bool) { return tc.raft, true }}
 		rpc, ch := heartbeatOf(tc.from, tc.term)
 		if got := tr.respond(rpc); got != tc.answer || len(ch) != map[bool]int{true: 1}[got] {
 			t.Errorf("%s: answered %v", tc.name, got)
@@ -83,37 +83,37 @@ func TestResponderRule(t *testing.T) {
 			}
 		}
 	}
-	tr := &Transport{peek: func() (Peek, bool) { return nil, false }}
+	tr := &Transport{raftState: func() (RaftState, bool) { return nil, false }}
 	if rpc, _ := heartbeatOf("l", 1); tr.respond(rpc) {
 		t.Error("answered before Raft runs")
 	}
 	vote := raft.RPC{Command: &raft.RequestVoteRequest{}, RespChan: make(chan raft.RPCResponse, 1)}
-	tr.peek = func() (Peek, bool) { return fixedRaft{raft.Follower, "l", 0}, true }
+	tr.raftState = func() (RaftState, bool) { return fixedRaft{raft.Follower, "l", 0}, true }
 	if tr.respond(vote) {
 		t.Error("answered a vote")
 	}
 }
 
 // A free main loop gets every heartbeat. A busy main loop gets those that change its state.
-func TestResponderLeavesTheMainLoopTheFirstSay(t *testing.T) {
+func TestResponderPrefersMainLoop(t *testing.T) {
 	t.Parallel()
-	follower := func() (Peek, bool) { return fixedRaft{raft.Follower, "l", 7}, true }
+	follower := func() (RaftState, bool) { return fixedRaft{raft.Follower, "l", 7}, true }
 
-	free := newDeaf(t, time.Minute, follower)
+	free := newIdleTransport(t, time.Minute, follower)
 	rpc, _ := heartbeatOf("l", 7)
-	go free.heartbeat(rpc)
+	go free.handleHeartbeat(rpc)
 	if got := <-free.Consumer(); got.Command != rpc.Command {
 		t.Error("the main loop got something else")
 	}
 
-	busy := newDeaf(t, time.Millisecond, follower)
+	busy := newIdleTransport(t, time.Millisecond, follower)
 	rpc, ch := heartbeatOf("l", 7)
-	go busy.heartbeat(rpc)
+	go busy.handleHeartbeat(rpc)
 	if r := (<-ch).Response.(*raft.AppendEntriesResponse); !r.Success {
 		t.Error("the responder said no")
 	}
 	newer, ch := heartbeatOf("l", 8)
-	go busy.heartbeat(newer)
+	go busy.handleHeartbeat(newer)
 	select {
 	case <-ch:
 		t.Error("the responder answered a newer term")

@@ -50,8 +50,8 @@ func runServer(kind string) {
 	check(err)
 	config, err := selfSigned()
 	check(err)
-	places := connlimit.Limits{All: 99, Each: 99}
-	g := connlimit.New(tcp, connlimit.Config{TLS: config, Places: places, Caller: func(tls.ConnectionState) (string, bool, error) { return "", false, nil }})
+	places := connlimit.Limits{Total: 99, PerIdentity: 99}
+	g := connlimit.New(tcp, connlimit.Config{TLS: config, Limits: places, Identify: func(tls.ConnectionState) (string, bool, error) { return "", false, nil }})
 	s := quiet(func(w http.ResponseWriter, r *http.Request) {
 		body := make([]byte, r.ContentLength)
 		io.ReadFull(r.Body, body)

@@ -21,9 +21,9 @@ const (
 const (
 	// bufferBytes bounds a plain request, head and body together.
 	bufferBytes = 8 << 10
-	// restPatience is the longest wait for the rest of a plain request. It is short, because the
+	// restTimeout is the longest wait for the rest of a plain request. It is short, because the
 	// handler does not know of the request yet, and cannot count it.
-	restPatience = 100 * time.Millisecond
+	restTimeout = 100 * time.Millisecond
 	// longAfter is the time after which a request is long. The server then watches whether its client
 	// is still there.
 	longAfter = 500 * time.Millisecond
@@ -97,7 +97,7 @@ func (c *conn) serve() (unusual bool) {
 	}
 	for {
 		r := c.parse()
-		if r == nil || !c.receive(r.size, restPatience) {
+		if r == nil || !c.receive(r.size, restTimeout) {
 			_ = c.SetDeadline(time.Time{})
 			return c.retire()
 		}
@@ -120,11 +120,11 @@ func (c *conn) serve() (unusual bool) {
 }
 
 // receive waits until the buffer has n bytes. It returns false if they do not arrive in time.
-func (c *conn) receive(n int, patience time.Duration) bool {
+func (c *conn) receive(n int, timeout time.Duration) bool {
 	if c.length >= n {
 		return true
 	}
-	_ = c.SetReadDeadline(after(patience))
+	_ = c.SetReadDeadline(after(timeout))
 	for {
 		got, err := c.Read(c.buffer[c.length:bufferBytes])
 		c.length += got

@@ -23,7 +23,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/httpd"
 )
 
-const patience = time.Minute
+const timeout = time.Minute
 
 var (
 	requests = []string{"POST /echo", "POST /echo?action=get", "GET /state"}
@@ -102,7 +102,7 @@ func (l scripts) play(t testing.TB, s *script) string {
 	l <- s
 	select {
 	case <-s.ended:
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		t.Fatal("the server does not end the connection")
 	}
 	return s.answer.String()
@@ -388,7 +388,7 @@ func dial(t *testing.T, address string) (net.Conn, *bufio.Reader) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.Close() })
-	c.SetDeadline(time.Now().Add(patience))
+	c.SetDeadline(time.Now().Add(timeout))
 	return c, bufio.NewReader(c)
 }
 

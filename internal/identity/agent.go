@@ -20,48 +20,48 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// retryEvery is the time between two attempts to reach an agent that is away. The defaults of the
+// retryInterval is the time between two attempts to reach an agent that is away. The defaults of the
 // libraries grow to minutes, so that a process gets its next SVID long after the agent is back.
-const retryEvery = time.Second
+const retryInterval = time.Second
 
 var (
 	errClosed       = errors.New("identity: the source is closed")
 	errUnregistered = errors.New("the agent knows no identity for this process: register a workload entry that selects it")
 )
 
-// agent follows what the Workload API says, and keeps this process's own SVID and the bundles.
+// agentWatcher follows what the Workload API says, and keeps this process's own SVID and the bundles.
 //
 // An agent sends an SVID for each registration entry that matches the process, in an order that
 // may change at any time. So agent picks by id, and an SVID with another id never replaces the
 // own one: that stays in use until it ends.
-type agent struct {
-	own    func(spiffeid.ID) bool // nil: any id
-	log    *slog.Logger
-	socket string
-	client *workloadapi.Client
-	cancel context.CancelFunc
-	ended  chan struct{} // closed when run has returned
+type agentWatcher struct {
+	isOwnID func(spiffeid.ID) bool // nil: any id
+	log     *slog.Logger
+	socket  string
+	client  *workloadapi.Client
+	cancel  context.CancelFunc
+	done    chan struct{} // closed when run has returned
 
-	mu      sync.Mutex // guards the fields below
-	closed  bool
-	svid    *x509svid.SVID // nil before the first
-	bundles *x509bundle.Set
-	refusal error         // why the agent's last answer had no SVID of this process; nil: it had one, or nothing is known
-	problem string        // the last failure to reach the agent, or refusal; empty after an answer with the own SVID
-	changed chan struct{} // closed at the next answer, refusal or failure
+	mu          sync.Mutex // guards the fields below
+	closed      bool
+	svid        *x509svid.SVID // nil before the first
+	bundles     *x509bundle.Set
+	identityErr error         // why the agent's last answer had no SVID of this process; nil: it had one, or nothing is known
+	lastProblem string        // the last failure to reach the agent, or refusal; empty after an answer with the own SVID
+	changed     chan struct{} // closed at the next answer, refusal or failure
 }
 
-func follow(ctx context.Context, socket string, own func(spiffeid.ID) bool, log *slog.Logger) (*agent, error) {
+func watchAgent(ctx context.Context, socket string, own func(spiffeid.ID) bool, log *slog.Logger) (*agentWatcher, error) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	client, err := workloadapi.New(ctx, workloadapi.WithAddr(socket), workloadapi.WithBackoffStrategy(steady{}),
+	client, err := workloadapi.New(ctx, workloadapi.WithAddr(socket), workloadapi.WithBackoffStrategy(constantBackoff{}),
 		workloadapi.WithDialOptions(grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: 5 * time.Second,
-			Backoff: backoff.Config{BaseDelay: retryEvery / 4, Multiplier: 2, Jitter: 0.2, MaxDelay: retryEvery}})))
+			Backoff: backoff.Config{BaseDelay: retryInterval / 4, Multiplier: 2, Jitter: 0.2, MaxDelay: retryInterval}})))
 	if err != nil {
 		return nil, err
 	}
-	a := &agent{own: own, log: log, socket: socket, client: client, ended: make(chan struct{}), changed: make(chan struct{})}
+	a := &agentWatcher{isOwnID: own, log: log, socket: socket, client: client, done: make(chan struct{}), changed: make(chan struct{})}
 	ctx, a.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	go a.run(ctx)
 	return a, nil
@@ -69,18 +69,18 @@ func follow(ctx context.Context, socket string, own func(spiffeid.ID) bool, log 
 
 // run watches until ctx ends. The library gives up a watch when an agent that shuts down calls it
 // cancelled.
-func (a *agent) run(ctx context.Context) {
-	defer close(a.ended)
+func (a *agentWatcher) run(ctx context.Context) {
+	defer close(a.done)
 	for ctx.Err() == nil {
 		_ = a.client.WatchX509Context(ctx, a)
 		select {
-		case <-time.After(retryEvery):
+		case <-time.After(retryInterval):
 		case <-ctx.Done():
 		}
 	}
 }
 
-func (a *agent) close() error {
+func (a *agentWatcher) close() error {
 	a.mu.Lock()
 	again := a.closed
 	a.closed = true
@@ -89,18 +89,18 @@ func (a *agent) close() error {
 		return nil
 	}
 	a.cancel()
-	<-a.ended
+	<-a.done
 	return a.client.Close()
 }
 
 // OnX509ContextUpdate implements workloadapi.X509ContextWatcher.
-func (a *agent) OnX509ContextUpdate(x *workloadapi.X509Context) {
+func (a *agentWatcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.bundles = x.Bundles
-	if at := slices.IndexFunc(x.SVIDs, a.picks); at >= 0 {
+	if at := slices.IndexFunc(x.SVIDs, a.isOwnSVID); at >= 0 {
 		a.svid = x.SVIDs[at]
-		a.note(nil, "")
+		a.recordResult(nil, "")
 		return
 	}
 	var ids []string
@@ -108,36 +108,36 @@ func (a *agent) OnX509ContextUpdate(x *workloadapi.X509Context) {
 		ids = append(ids, svid.ID.String())
 	}
 	refusal := fmt.Errorf("the agent gives this process only other identities (%s): correct its registration entry", strings.Join(ids, ", "))
-	a.note(refusal, refusal.Error())
+	a.recordResult(refusal, refusal.Error())
 }
 
-// picks reports whether svid is the one to use. After the first, only its id will do. The caller
+// isOwnSVID reports whether svid is the one to use. After the first, only its id will do. The caller
 // holds the lock.
-func (a *agent) picks(svid *x509svid.SVID) bool {
+func (a *agentWatcher) isOwnSVID(svid *x509svid.SVID) bool {
 	if a.svid != nil {
 		return svid.ID == a.svid.ID
 	}
-	return a.own == nil || a.own(svid.ID)
+	return a.isOwnID == nil || a.isOwnID(svid.ID)
 }
 
 // OnX509ContextWatchError implements workloadapi.X509ContextWatcher.
-func (a *agent) OnX509ContextWatchError(err error) {
+func (a *agentWatcher) OnX509ContextWatchError(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	switch status.Code(err) {
 	case codes.PermissionDenied:
-		a.note(errUnregistered, err.Error())
+		a.recordResult(errUnregistered, err.Error())
 	case codes.Canceled: // this process, or an agent that shuts down
 	default:
-		a.note(a.refusal, err.Error())
+		a.recordResult(a.identityErr, err.Error())
 	}
 }
 
-// note records the result of the last contact, logs what is new in it, and wakes those who wait
+// recordResult records the result of the last contact, logs what is new in it, and wakes those who wait
 // for a change. The caller holds the lock.
-func (a *agent) note(refusal error, problem string) {
+func (a *agentWatcher) recordResult(refusal error, problem string) {
 	switch {
-	case a.closed || problem == a.problem:
+	case a.closed || problem == a.lastProblem:
 	case problem == "":
 		a.log.Info("the SPIFFE agent gives this process its identity", "socket", a.socket, "spiffe_id", a.svid.ID.String())
 	case a.svid != nil:
@@ -145,22 +145,22 @@ func (a *agent) note(refusal error, problem string) {
 	default:
 		a.log.Warn("no SVID yet", "socket", a.socket, "problem", problem)
 	}
-	a.refusal, a.problem = refusal, problem
+	a.identityErr, a.lastProblem = refusal, problem
 	close(a.changed)
 	a.changed = make(chan struct{})
 }
 
-// first waits for the first SVID of this process. It returns an error as soon as the agent gives the
+// waitForFirstSVID waits for the first SVID of this process. It returns an error as soon as the agent gives the
 // process other identities, and for an impatient caller also when the agent gives it none.
-func (a *agent) first(ctx context.Context, impatient bool) error {
+func (a *agentWatcher) waitForFirstSVID(ctx context.Context, failFast bool) error {
 	for {
 		a.mu.Lock()
-		svid, refusal, changed := a.svid, a.refusal, a.changed
+		svid, refusal, changed := a.svid, a.identityErr, a.changed
 		a.mu.Unlock()
 		if svid != nil {
 			return nil
 		}
-		if refusal != nil && (impatient || !errors.Is(refusal, errUnregistered)) {
+		if refusal != nil && (failFast || !errors.Is(refusal, errUnregistered)) {
 			return refusal
 		}
 		select {
@@ -172,7 +172,7 @@ func (a *agent) first(ctx context.Context, impatient bool) error {
 }
 
 // GetX509SVID implements x509svid.Source.
-func (a *agent) GetX509SVID() (*x509svid.SVID, error) {
+func (a *agentWatcher) GetX509SVID() (*x509svid.SVID, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.closed || a.svid == nil {
@@ -182,7 +182,7 @@ func (a *agent) GetX509SVID() (*x509svid.SVID, error) {
 }
 
 // GetX509BundleForTrustDomain implements x509bundle.Source.
-func (a *agent) GetX509BundleForTrustDomain(domain spiffeid.TrustDomain) (*x509bundle.Bundle, error) {
+func (a *agentWatcher) GetX509BundleForTrustDomain(domain spiffeid.TrustDomain) (*x509bundle.Bundle, error) {
 	a.mu.Lock()
 	bundles, closed := a.bundles, a.closed
 	a.mu.Unlock()
@@ -192,23 +192,23 @@ func (a *agent) GetX509BundleForTrustDomain(domain spiffeid.TrustDomain) (*x509b
 	return bundles.GetX509BundleForTrustDomain(domain)
 }
 
-// state returns the last problem, and why the agent refuses this process its identity.
-func (a *agent) state() (problem string, refusal error) {
+// lastErrors returns the last problem, and why the agent refuses this process its identity.
+func (a *agentWatcher) lastErrors() (problem string, refusal error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.problem, a.refusal
+	return a.lastProblem, a.identityErr
 }
 
-// next returns a channel that is closed at the next answer, refusal or failure.
-func (a *agent) next() <-chan struct{} {
+// changedChan returns a channel that is closed at the next answer, refusal or failure.
+func (a *agentWatcher) changedChan() <-chan struct{} {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.changed
 }
 
-// steady waits the same time before each new attempt.
-type steady struct{}
+// constantBackoff waits the same time before each new attempt.
+type constantBackoff struct{}
 
-func (s steady) NewBackoff() workloadapi.Backoff { return s }
-func (steady) Next() time.Duration               { return retryEvery }
-func (steady) Reset()                            {}
+func (s constantBackoff) NewBackoff() workloadapi.Backoff { return s }
+func (constantBackoff) Next() time.Duration               { return retryInterval }
+func (constantBackoff) Reset()                            {}

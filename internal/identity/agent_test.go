@@ -19,56 +19,56 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-var svidEnd = time.Unix(1e9, 0)
+var svidExpiry = time.Unix(1e9, 0)
 
-// unconnected returns an agent for the path /own that hears only what the test says, and its log.
-func unconnected() (*agent, *strings.Builder) {
+// newUnconnectedWatcher returns an agent for the path /own that hears only what the test says, and its log.
+func newUnconnectedWatcher() (*agentWatcher, *strings.Builder) {
 	log := new(strings.Builder)
-	return &agent{own: func(id spiffeid.ID) bool { return id.Path() == "/own" },
+	return &agentWatcher{isOwnID: func(id spiffeid.ID) bool { return id.Path() == "/own" },
 		log: slog.New(slog.NewTextHandler(log, nil)), changed: make(chan struct{})}, log
 }
 
-// gives is an answer of the Workload API with an SVID for each path.
-func gives(paths ...string) func(*agent) {
+// sendSVIDs is an answer of the Workload API with an SVID for each path.
+func sendSVIDs(paths ...string) func(*agentWatcher) {
 	x := new(workloadapi.X509Context)
 	for _, path := range paths {
 		x.SVIDs = append(x.SVIDs, &x509svid.SVID{ID: spiffeid.RequireFromString("spiffe://a" + path),
-			Certificates: []*x509.Certificate{{NotAfter: svidEnd}}})
+			Certificates: []*x509.Certificate{{NotAfter: svidExpiry}}})
 	}
-	return func(a *agent) { a.OnX509ContextUpdate(x) }
+	return func(a *agentWatcher) { a.OnX509ContextUpdate(x) }
 }
 
-// fails is a failure of the Workload API.
-func fails(code codes.Code) func(*agent) {
-	return func(a *agent) { a.OnX509ContextWatchError(status.Error(code, "")) }
+// sendError is a failure of the Workload API.
+func sendError(code codes.Code) func(*agentWatcher) {
+	return func(a *agentWatcher) { a.OnX509ContextWatchError(status.Error(code, "")) }
 }
 
 // An outage neither causes nor lifts a refusal. Each problem is logged once, and so is its end.
 func TestProblemsOfTheAgentAreReported(t *testing.T) {
 	t.Parallel()
-	a, log := unconnected()
+	a, log := newUnconnectedWatcher()
 	s := &Source{svids: a, bundles: a, agent: a}
 	for i, step := range []struct {
-		event       func(*agent)
+		event       func(*agentWatcher)
 		isValid     bool
 		logs, atEnd string
 	}{
-		{fails(codes.Unavailable), false, "no SVID yet", "Unavailable"},
-		{gives("/other", "/own"), true, "spiffe_id=spiffe://a/own", "sent no new one"},
-		{gives("/own"), true, "", "sent no new one"},
-		{fails(codes.Canceled), true, "", "sent no new one"},
-		{fails(codes.Unavailable), true, "no new SVID", "Unavailable"},
-		{fails(codes.Unavailable), true, "", "Unavailable"},
-		{fails(codes.PermissionDenied), false, "no new SVID", "PermissionDenied"},
-		{fails(codes.Unavailable), false, "no new SVID", "Unavailable"},
-		{func(a *agent) { a.closed = true; fails(codes.Internal)(a) }, false, "", "Internal"},
+		{sendError(codes.Unavailable), false, "no SVID yet", "Unavailable"},
+		{sendSVIDs("/other", "/own"), true, "spiffe_id=spiffe://a/own", "sent no new one"},
+		{sendSVIDs("/own"), true, "", "sent no new one"},
+		{sendError(codes.Canceled), true, "", "sent no new one"},
+		{sendError(codes.Unavailable), true, "no new SVID", "Unavailable"},
+		{sendError(codes.Unavailable), true, "", "Unavailable"},
+		{sendError(codes.PermissionDenied), false, "no new SVID", "PermissionDenied"},
+		{sendError(codes.Unavailable), false, "no new SVID", "Unavailable"},
+		{func(a *agentWatcher) { a.closed = true; sendError(codes.Internal)(a) }, false, "", "Internal"},
 	} {
 		log.Reset()
 		step.event(a)
 		if got := log.String(); (got == "") != (step.logs == "") || !strings.Contains(got, step.logs) {
 			t.Errorf("step %d logs %q, want %q", i, got, step.logs)
 		}
-		before, after := s.Check(svidEnd.Add(-1)), s.Check(svidEnd)
+		before, after := s.Check(svidExpiry.Add(-1)), s.Check(svidExpiry)
 		if (before == nil) != step.isValid || !strings.Contains(fmt.Sprint(after), step.atEnd) {
 			t.Errorf("step %d: %v, and at the end of the SVID: %v", i, before, after)
 		}
@@ -80,17 +80,17 @@ func TestWhichAnswersEndTheFirstWait(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	for name, c := range map[string]struct {
-		event            func(*agent)
-		impatient, waits bool
+		event           func(*agentWatcher)
+		failFast, waits bool
 	}{
-		"another identity":    {gives("/other"), false, false},
-		"no entry":            {fails(codes.PermissionDenied), false, true},
-		"no entry, impatient": {fails(codes.PermissionDenied), true, false},
-		"away, impatient":     {fails(codes.Unavailable), true, true},
+		"another identity":    {sendSVIDs("/other"), false, false},
+		"no entry":            {sendError(codes.PermissionDenied), false, true},
+		"no entry, impatient": {sendError(codes.PermissionDenied), true, false},
+		"away, impatient":     {sendError(codes.Unavailable), true, true},
 	} {
-		a, _ := unconnected()
+		a, _ := newUnconnectedWatcher()
 		c.event(a)
-		if err := a.first(ended, c.impatient); err == nil || errors.Is(err, context.Canceled) != c.waits {
+		if err := a.waitForFirstSVID(ended, c.failFast); err == nil || errors.Is(err, context.Canceled) != c.waits {
 			t.Errorf("%s: %v", name, err)
 		}
 		if _, err := a.GetX509BundleForTrustDomain(spiffeid.TrustDomain{}); !errors.Is(err, errClosed) {

@@ -15,9 +15,9 @@ const GatewayPath = "/spike/gateway"
 // ErrNotGateway means that an identity is not an S3 gateway of a trusted domain.
 var ErrNotGateway = errors.New("it is not a gateway of a trusted domain")
 
-// Gateway returns a function that accepts the S3 gateways of these trust domains, and no other
+// AuthorizeGateway returns a function that accepts the S3 gateways of these trust domains, and no other
 // identity.
-func Gateway(domains ...string) func(spiffeid.ID) error {
+func AuthorizeGateway(domains ...string) func(spiffeid.ID) error {
 	return func(id spiffeid.ID) error {
 		isGateway := strings.HasPrefix(id.Path()+"/", GatewayPath+"/")
 		if isGateway && slices.Contains(domains, id.TrustDomain().Name()) {

@@ -16,7 +16,7 @@ func TestGateway(t *testing.T) {
 		"spiffe://a/spike/gateways":    false,
 		"spiffe://a/spike/nexus":       false,
 	} {
-		if err := identity.Gateway("a", "b")(spiffeid.RequireFromString(id)); (err == nil) != want {
+		if err := identity.AuthorizeGateway("a", "b")(spiffeid.RequireFromString(id)); (err == nil) != want {
 			t.Errorf("%s: %v", id, err)
 		}
 	}

@@ -20,20 +20,20 @@ import (
 	"github.com/spike-ha/spike-ha/internal/identity/devca"
 )
 
-var quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
+var discardLogger = slog.New(slog.NewTextHandler(io.Discard, nil))
 
-func anyone(spiffeid.ID) error { return nil }
+func allowAnyID(spiffeid.ID) error { return nil }
 
-// authority starts a development authority in a private directory. Its path is short enough for
+// newAuthority starts a development authority in a private directory. Its path is short enough for
 // a socket.
-func authority(t *testing.T, domain string, ttl time.Duration) *devca.Authority {
+func newAuthority(t *testing.T, domain string, ttl time.Duration) *devca.Authority {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "ca")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	a, err := devca.Serve(t.Context(), devca.Options{Dir: dir, TrustDomain: domain, TTL: ttl, Logger: quiet})
+	a, err := devca.Serve(t.Context(), devca.Options{Dir: dir, TrustDomain: domain, TTL: ttl, Logger: discardLogger})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -41,7 +41,7 @@ func authority(t *testing.T, domain string, ttl time.Duration) *devca.Authority 
 	return a
 }
 
-func open(t *testing.T, a *devca.Authority, path string) *identity.Source {
+func openSource(t *testing.T, a *devca.Authority, path string) *identity.Source {
 	t.Helper()
 	socket, err := a.Add(path)
 	if err != nil {
@@ -103,15 +103,15 @@ func handshake(t *testing.T, server, client *tls.Config) (srv, cli tls.Connectio
 
 func TestMutualIdentity(t *testing.T) {
 	t.Parallel()
-	a := authority(t, "spike.ist", time.Hour)
-	nexus, app := open(t, a, "/spike/nexus/nexus-1"), open(t, a, "/workload/web")
+	a := newAuthority(t, "spike.ist", time.Hour)
+	nexus, app := openSource(t, a, "/spike/nexus/nexus-1"), openSource(t, a, "/workload/web")
 	if got := nexus.ID().String(); got != "spiffe://spike.ist/spike/nexus/nexus-1" {
 		t.Fatalf("ID = %s", got)
 	}
 	if left := time.Until(nexus.Expiry()); left < 50*time.Minute || left > time.Hour {
 		t.Fatalf("expiry in %s", left)
 	}
-	srv, cli, srvErr, cliErr := handshake(t, nexus.Server(anyone, "h2", "http/1.1"), app.Client(anyone, "http/1.1"))
+	srv, cli, srvErr, cliErr := handshake(t, nexus.Server(allowAnyID, "h2", "http/1.1"), app.Client(allowAnyID, "http/1.1"))
 	if srvErr != nil || cliErr != nil {
 		t.Fatal(srvErr, cliErr)
 	}
@@ -135,11 +135,11 @@ func TestMutualIdentity(t *testing.T) {
 	}
 }
 
-func TestRefusals(t *testing.T) {
+func TestHandshakeRejectsUntrustedPeers(t *testing.T) {
 	t.Parallel()
-	a, b := authority(t, "spike.ist", time.Hour), authority(t, "other.ist", time.Hour)
-	twin := authority(t, "spike.ist", time.Hour) // same trust domain, different key
-	server := open(t, a, "/spike/nexus/nexus-1")
+	a, b := newAuthority(t, "spike.ist", time.Hour), newAuthority(t, "other.ist", time.Hour)
+	twin := newAuthority(t, "spike.ist", time.Hour) // same trust domain, different key
+	server := openSource(t, a, "/spike/nexus/nexus-1")
 	deny := func(id spiffeid.ID) error { return errors.New("not you") }
 
 	offline := func(a *devca.Authority, path string, ttl time.Duration) *identity.Source {
@@ -147,34 +147,34 @@ func TestRefusals(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return identity.New(svid, x509bundle.NewSet(a.Bundle()))
+		return identity.NewSource(svid, x509bundle.NewSet(a.Bundle()))
 	}
 	long := func(bytes int) *tls.Config {
-		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).Client(anyone)
+		return offline(a, "/"+strings.Repeat("x", bytes-len("spiffe://spike.ist/")), time.Hour).Client(allowAnyID)
 	}
-	noCert := server.Client(anyone)
+	noCert := server.Client(allowAnyID)
 	noCert.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &tls.Certificate{}, nil }
-	old := offline(a, "/workload/web", time.Hour).Client(anyone)
+	old := offline(a, "/workload/web", time.Hour).Client(allowAnyID)
 	old.MaxVersion = tls.VersionTLS11
-	tls12 := offline(a, "/workload/web", time.Hour).Client(anyone)
+	tls12 := offline(a, "/workload/web", time.Hour).Client(allowAnyID)
 	tls12.MaxVersion = tls.VersionTLS12
 
 	cases := []struct {
 		name           string
 		server, client *tls.Config
 	}{
-		{"no certificate", server.Server(anyone), noCert},
-		{"other trust domain", server.Server(anyone), open(t, b, "/workload/web").Client(anyone)},
-		{"same domain name, other authority", server.Server(anyone), offline(twin, "/workload/web", time.Hour).Client(anyone)},
-		{"expired client", server.Server(anyone), offline(a, "/workload/web", -time.Minute).Client(anyone)},
-		{"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).Server(anyone), offline(a, "/workload/web", time.Hour).Client(anyone)},
-		{"id of 2,049 bytes", server.Server(anyone), long(2049)},
-		{"server says no", server.Server(deny), offline(a, "/workload/web", time.Hour).Client(anyone)},
-		{"server names nobody", server.Server(nil), offline(a, "/workload/web", time.Hour).Client(anyone)},
-		{"client says no", server.Server(anyone), offline(a, "/workload/web", time.Hour).Client(deny)},
-		{"client names nobody", server.Server(anyone), offline(a, "/workload/web", time.Hour).Client(nil)},
-		{"TLS 1.1", server.Server(anyone), old},
-		{"TLS 1.2 on a peer link", identity.TLS13(server.Server(anyone)), tls12},
+		{"no certificate", server.Server(allowAnyID), noCert},
+		{"other trust domain", server.Server(allowAnyID), openSource(t, b, "/workload/web").Client(allowAnyID)},
+		{"same domain name, other authority", server.Server(allowAnyID), offline(twin, "/workload/web", time.Hour).Client(allowAnyID)},
+		{"expired client", server.Server(allowAnyID), offline(a, "/workload/web", -time.Minute).Client(allowAnyID)},
+		{"expired server", offline(a, "/spike/nexus/nexus-1", -time.Minute).Server(allowAnyID), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
+		{"id of 2,049 bytes", server.Server(allowAnyID), long(2049)},
+		{"server says no", server.Server(deny), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
+		{"server names nobody", server.Server(nil), offline(a, "/workload/web", time.Hour).Client(allowAnyID)},
+		{"client says no", server.Server(allowAnyID), offline(a, "/workload/web", time.Hour).Client(deny)},
+		{"client names nobody", server.Server(allowAnyID), offline(a, "/workload/web", time.Hour).Client(nil)},
+		{"TLS 1.1", server.Server(allowAnyID), old},
+		{"TLS 1.2 on a peer link", identity.RequireTLS13(server.Server(allowAnyID)), tls12},
 	}
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
@@ -185,12 +185,12 @@ func TestRefusals(t *testing.T) {
 		})
 	}
 	t.Run("id of 2,048 bytes", func(t *testing.T) {
-		if _, _, srvErr, cliErr := handshake(t, server.Server(anyone), long(2048)); srvErr != nil || cliErr != nil {
+		if _, _, srvErr, cliErr := handshake(t, server.Server(allowAnyID), long(2048)); srvErr != nil || cliErr != nil {
 			t.Fatal(srvErr, cliErr)
 		}
 	})
 	t.Run("TLS 1.2 elsewhere", func(t *testing.T) {
-		if _, _, srvErr, cliErr := handshake(t, server.Server(anyone), tls12); srvErr != nil || cliErr != nil {
+		if _, _, srvErr, cliErr := handshake(t, server.Server(allowAnyID), tls12); srvErr != nil || cliErr != nil {
 			t.Fatal(srvErr, cliErr)
 		}
 	})
@@ -198,9 +198,9 @@ func TestRefusals(t *testing.T) {
 
 func TestRotationReachesRunningConfigurations(t *testing.T) {
 	t.Parallel()
-	a := authority(t, "spike.ist", time.Hour)
-	nexus, app := open(t, a, "/spike/nexus/nexus-1"), open(t, a, "/workload/web")
-	server, client := nexus.Server(anyone), app.Client(anyone)
+	a := newAuthority(t, "spike.ist", time.Hour)
+	nexus, app := openSource(t, a, "/spike/nexus/nexus-1"), openSource(t, a, "/workload/web")
+	server, client := nexus.Server(allowAnyID), app.Client(allowAnyID)
 	_, before, _, err := handshake(t, server, client)
 	if err != nil {
 		t.Fatal(err)
@@ -228,8 +228,8 @@ func TestRotationReachesRunningConfigurations(t *testing.T) {
 
 func TestRotationByAge(t *testing.T) {
 	t.Parallel()
-	a := authority(t, "spike.ist", 2*time.Second)
-	s := open(t, a, "/workload/web")
+	a := newAuthority(t, "spike.ist", 2*time.Second)
+	s := openSource(t, a, "/workload/web")
 	first := s.Expiry()
 	deadline := time.After(20 * time.Second)
 	for {
@@ -247,8 +247,8 @@ func TestRotationByAge(t *testing.T) {
 
 func TestSessionsAreNeverResumed(t *testing.T) {
 	t.Parallel()
-	a := authority(t, "spike.ist", time.Hour)
-	server, client := open(t, a, "/spike/nexus/n").Server(anyone), open(t, a, "/workload/web").Client(anyone)
+	a := newAuthority(t, "spike.ist", time.Hour)
+	server, client := openSource(t, a, "/spike/nexus/n").Server(allowAnyID), openSource(t, a, "/workload/web").Client(allowAnyID)
 	client.ClientSessionCache = tls.NewLRUClientSessionCache(8) // a careless client setting must not matter
 	client.SessionTicketsDisabled = false
 	for range 2 {
@@ -262,7 +262,7 @@ func TestSessionsAreNeverResumed(t *testing.T) {
 	}
 }
 
-func TestOpenSaysWhatToDo(t *testing.T) {
+func TestOpenErrorsIncludeHint(t *testing.T) {
 	t.Parallel()
 	missing := filepath.Join(t.TempDir(), "none.sock")
 	begin := time.Now()
@@ -290,11 +290,11 @@ func TestOpenSaysWhatToDo(t *testing.T) {
 
 func TestClosedSourceRefuses(t *testing.T) {
 	t.Parallel()
-	a := authority(t, "spike.ist", time.Hour)
-	server, app := open(t, a, "/spike/nexus/n"), open(t, a, "/workload/web")
-	cfg := server.Server(anyone)
+	a := newAuthority(t, "spike.ist", time.Hour)
+	server, app := openSource(t, a, "/spike/nexus/n"), openSource(t, a, "/workload/web")
+	cfg := server.Server(allowAnyID)
 	server.Close()
-	if _, _, srvErr, _ := handshake(t, cfg, app.Client(anyone)); srvErr == nil {
+	if _, _, srvErr, _ := handshake(t, cfg, app.Client(allowAnyID)); srvErr == nil {
 		t.Fatal("a closed source still makes handshakes")
 	}
 	if !server.ID().IsZero() || !server.Expiry().IsZero() {
@@ -304,7 +304,7 @@ func TestClosedSourceRefuses(t *testing.T) {
 
 // An agent sends an SVID for each entry that matches, in any order. A process keeps its own, and
 // says when the agent no longer gives it.
-func TestOnlyTheOwnIdentity(t *testing.T) {
+func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 	t.Parallel()
 	const own, other = "/spike/nexus/nexus-1", "/workload/web"
 	for name, pick := range map[string]func(spiffeid.ID) bool{
@@ -313,12 +313,12 @@ func TestOnlyTheOwnIdentity(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a := authority(t, "spike.ist", time.Hour)
+			a := newAuthority(t, "spike.ist", time.Hour)
 			socket, err := a.Add(own)
 			if err != nil {
 				t.Fatal(err)
 			}
-			s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: 10 * time.Second, Own: pick})
+			s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: 10 * time.Second, IsOwnID: pick})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -335,7 +335,7 @@ func TestOnlyTheOwnIdentity(t *testing.T) {
 				{[]string{own}, true, ""},
 			} {
 				changed := s.Changed()
-				if err := a.Entries(own, step.entries...); err != nil {
+				if err := a.SetEntries(own, step.entries...); err != nil {
 					t.Fatal(err)
 				}
 				deadline := time.After(10 * time.Second)
@@ -361,16 +361,16 @@ func TestOnlyTheOwnIdentity(t *testing.T) {
 // A caller without an entry learns it at once, and a service waits for its entry.
 func TestRefusedByTheAgent(t *testing.T) {
 	t.Parallel()
-	a := authority(t, "spike.ist", time.Hour)
+	a := newAuthority(t, "spike.ist", time.Hour)
 	const path = "/workload/web"
 	socket, err := a.Add(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := a.Entries(path); err != nil {
+	if err := a.SetEntries(path); err != nil {
 		t.Fatal(err)
 	}
-	_, err = identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: time.Hour, Impatient: true})
+	_, err = identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: time.Hour, FailFast: true})
 	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "register a workload entry") {
 		t.Errorf("without an entry: %v", err)
 	}
@@ -382,7 +382,7 @@ func TestRefusedByTheAgent(t *testing.T) {
 		}
 		opened <- err
 	}()
-	if err := a.Entries(path, path); err != nil {
+	if err := a.SetEntries(path, path); err != nil {
 		t.Fatal(err)
 	}
 	if err := <-opened; err != nil {
@@ -393,7 +393,7 @@ func TestRefusedByTheAgent(t *testing.T) {
 // Only the peers of the trusted domains are Nexus.
 func TestNexus(t *testing.T) {
 	t.Parallel()
-	accepts := identity.Nexus("spike.ist", "other.example")
+	accepts := identity.AuthorizeNexus("spike.ist", "other.example")
 	for id, want := range map[string]bool{
 		"spiffe://spike.ist/spike/nexus":           true,
 		"spiffe://spike.ist/spike/nexus/nexus-1":   true,

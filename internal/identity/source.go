@@ -49,12 +49,12 @@ type Options struct {
 	Socket string
 	// Timeout is the longest wait for the first SVID. Zero means DefaultTimeout.
 	Timeout time.Duration
-	// Own reports whether an id is this process's. The first SVID that Own accepts gives the process
-	// its id, which then never changes. If Own is nil, every id is accepted.
-	Own func(spiffeid.ID) bool
-	// Impatient makes Open fail as soon as the agent says that this process is not registered.
+	// IsOwnID reports whether an id is this process's. The first SVID that IsOwnID accepts gives the process
+	// its id, which then never changes. If IsOwnID is nil, every id is accepted.
+	IsOwnID func(spiffeid.ID) bool
+	// FailFast makes Open fail as soon as the agent says that this process is not registered.
 	// Services wait instead, because their registration may reach the agent after their start.
-	Impatient bool
+	FailFast bool
 	// Logger receives the problems of the Workload API. If it is nil, they are not logged.
 	Logger *slog.Logger
 }
@@ -64,12 +64,12 @@ type Options struct {
 type Source struct {
 	svids   x509svid.Source
 	bundles x509bundle.Source
-	agent   *agent // nil for a Source made by New
+	agent   *agentWatcher // nil for a Source made by NewSource
 }
 
-// New returns a Source that reads from the given go-spiffe sources, which must renew
+// NewSource returns a Source that reads from the given go-spiffe sources, which must renew
 // themselves. Most programs use Open instead.
-func New(svids x509svid.Source, bundles x509bundle.Source) *Source {
+func NewSource(svids x509svid.Source, bundles x509bundle.Source) *Source {
 	return &Source{svids: svids, bundles: bundles}
 }
 
@@ -77,7 +77,7 @@ func New(svids x509svid.Source, bundles x509bundle.Source) *Source {
 // error names the socket, the last problem there, and the next step. The error wraps
 // ErrUnavailable, or the error of ctx if ctx ended first.
 func Open(ctx context.Context, o Options) (*Source, error) {
-	addr, origin := address(o.Socket)
+	addr, origin := resolveSocketAddress(o.Socket)
 	if err := workloadapi.ValidateAddress(addr); err != nil {
 		return nil, fmt.Errorf("identity: %s is %q: %w; write it as unix:///absolute/path", origin, addr, err)
 	}
@@ -88,18 +88,18 @@ func Open(ctx context.Context, o Options) (*Source, error) {
 	wait, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	follower, err := follow(ctx, addr, o.Own, o.Logger)
+	follower, err := watchAgent(ctx, addr, o.IsOwnID, o.Logger)
 	if err != nil {
 		return nil, fmt.Errorf("identity: %w: %w", ErrUnavailable, err)
 	}
-	if err = follower.first(wait, o.Impatient); err == nil {
+	if err = follower.waitForFirstSVID(wait, o.FailFast); err == nil {
 		return &Source{svids: follower, bundles: follower, agent: follower}, nil
 	}
 	defer follower.close()
 	if ctx.Err() != nil {
 		return nil, fmt.Errorf("identity: gave up waiting for an SVID from %s: %w", addr, ctx.Err())
 	}
-	reason, refusal := follower.state()
+	reason, refusal := follower.lastErrors()
 	if refusal != nil {
 		return nil, fmt.Errorf("identity: %w: %s (%s): %w", ErrUnavailable, addr, origin, refusal)
 	}
@@ -107,11 +107,11 @@ func Open(ctx context.Context, o Options) (*Source, error) {
 		reason = "no answer"
 	}
 	return nil, fmt.Errorf("identity: %w: nothing usable from %s (%s) within %s: %s; %s",
-		ErrUnavailable, addr, origin, timeout, reason, advice(addr))
+		ErrUnavailable, addr, origin, timeout, reason, socketHint(addr))
 }
 
-// address returns the complete address, and its origin for error messages.
-func address(configured string) (addr, origin string) {
+// resolveSocketAddress returns the complete address, and its origin for error messages.
+func resolveSocketAddress(configured string) (addr, origin string) {
 	addr, origin = configured, "the configured socket"
 	if addr == "" {
 		if env, ok := workloadapi.GetDefaultAddress(); ok && env != "" {
@@ -126,8 +126,8 @@ func address(configured string) (addr, origin string) {
 	return addr, origin
 }
 
-// advice returns the next step for the usual causes of a missing SVID.
-func advice(addr string) string {
+// socketHint returns the next step for the usual causes of a missing SVID.
+func socketHint(addr string) string {
 	if path, ok := strings.CutPrefix(addr, "unix://"); ok {
 		switch info, err := os.Stat(path); {
 		case errors.Is(err, os.ErrNotExist):
@@ -162,21 +162,21 @@ func (s *Source) Expiry() time.Time {
 // DevelopmentAuthority is the organization in the certificates of internal/identity/devca.
 const DevelopmentAuthority = "SPIKE HA development authority"
 
-// Development reports whether the current SVID comes from the development authority, which gives
+// IsDevelopment reports whether the current SVID comes from the development authority, which gives
 // every program the identity that it asks for.
-func (s *Source) Development() bool {
+func (s *Source) IsDevelopment() bool {
 	v, err := s.svids.GetX509SVID()
 	return err == nil && len(v.Certificates) > 0 && slices.Contains(v.Certificates[0].Issuer.Organization, DevelopmentAuthority)
 }
 
 // Changed returns a channel that is closed when the SVID, a bundle or the result of Check changes
 // next. Call it before reading them, so that no change is missed. The channel is nil for a Source
-// made by New.
+// made by NewSource.
 func (s *Source) Changed() <-chan struct{} {
 	if s.agent == nil {
 		return nil
 	}
-	return s.agent.next()
+	return s.agent.changedChan()
 }
 
 // Check returns an error if this process has no right to its identity any more: its SVID has ended,
@@ -186,7 +186,7 @@ func (s *Source) Check(now time.Time) error {
 	if s.agent == nil {
 		return nil
 	}
-	problem, refusal := s.agent.state()
+	problem, refusal := s.agent.lastErrors()
 	if end := s.Expiry(); !now.Before(end) {
 		if problem == "" {
 			problem = "the agent sent no new one"

@@ -19,11 +19,11 @@ import (
 // A closed source trusts no peer, even in a handshake that has already begun.
 func TestClosedSourceVerifiesNothing(t *testing.T) {
 	t.Parallel()
-	s := open(t, authority(t, "spike.ist", time.Hour), "/web")
-	server := s.Server(anyone)
-	state, _, _, _ := handshake(t, server, s.Client(anyone))
-	if err := server.VerifyConnection(state); err != nil || !s.Development() {
-		t.Fatal(err, s.Development())
+	s := openSource(t, newAuthority(t, "spike.ist", time.Hour), "/web")
+	server := s.Server(allowAnyID)
+	state, _, _, _ := handshake(t, server, s.Client(allowAnyID))
+	if err := server.VerifyConnection(state); err != nil || !s.IsDevelopment() {
+		t.Fatal(err, s.IsDevelopment())
 	}
 	if end := s.Expiry(); s.Check(end.Add(-1)) != nil || s.Check(end) == nil {
 		t.Error("the identity does not end with its SVID")
@@ -31,7 +31,7 @@ func TestClosedSourceVerifiesNothing(t *testing.T) {
 	if err := errors.Join(s.Close(), s.Close()); err != nil {
 		t.Error(err)
 	}
-	if server.VerifyConnection(state) == nil || s.Development() {
+	if server.VerifyConnection(state) == nil || s.IsDevelopment() {
 		t.Error("the closed source still answers")
 	}
 }
@@ -39,8 +39,8 @@ func TestClosedSourceVerifiesNothing(t *testing.T) {
 func TestSourceWithoutAnAgent(t *testing.T) {
 	t.Parallel()
 	for _, chain := range [][]*x509.Certificate{nil, {{}}} {
-		s := identity.New(&x509svid.SVID{Certificates: chain}, nil)
-		if s.Development() || !s.Expiry().IsZero() || s.Changed() != nil || s.Check(time.Now()) != nil || s.Close() != nil {
+		s := identity.NewSource(&x509svid.SVID{Certificates: chain}, nil)
+		if s.IsDevelopment() || !s.Expiry().IsZero() || s.Changed() != nil || s.Check(time.Now()) != nil || s.Close() != nil {
 			t.Errorf("wrong answers with %d certificates", len(chain))
 		}
 	}

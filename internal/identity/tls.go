@@ -28,14 +28,14 @@ var (
 // concurrent use. alpn lists the offered protocols in order of preference. Without any, ALPN is
 // off.
 //
-// The listener also accepts TLS 1.2, which existing SPIKE applications may use; see TLS13.
+// The listener also accepts TLS 1.2, which existing SPIKE applications may use; see RequireTLS13.
 func (s *Source) Server(authorize func(spiffeid.ID) error, alpn ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS12,
 		NextProtos:             alpn,
 		ClientAuth:             tls.RequireAnyClientCert, // VerifyConnection checks the chain
 		GetCertificate:         tlsconfig.GetCertificate(s.svids),
-		VerifyConnection:       s.verifier(authorize),
+		VerifyConnection:       s.newConnectionVerifier(authorize),
 		SessionTicketsDisabled: true,
 	}
 }
@@ -49,7 +49,7 @@ func (s *Source) Client(authorize func(spiffeid.ID) error, alpn ...string) *tls.
 		NextProtos:             alpn,
 		GetClientCertificate:   tlsconfig.GetClientCertificate(s.svids),
 		InsecureSkipVerify:     true, // turns off Go's own checks; verifier has ours
-		VerifyConnection:       s.verifier(authorize),
+		VerifyConnection:       s.newConnectionVerifier(authorize),
 		SessionTicketsDisabled: true,
 	}
 }
@@ -57,9 +57,9 @@ func (s *Source) Client(authorize func(spiffeid.ID) error, alpn ...string) *tls.
 // ErrNotNexus means that an identity is not a Nexus peer of a trusted domain.
 var ErrNotNexus = errors.New("it is not a Nexus peer of a trusted domain")
 
-// Nexus returns a function that accepts the Nexus peers of these trust domains, and no other
+// AuthorizeNexus returns a function that accepts the AuthorizeNexus peers of these trust domains, and no other
 // identity.
-func Nexus(domains ...string) func(spiffeid.ID) error {
+func AuthorizeNexus(domains ...string) func(spiffeid.ID) error {
 	return func(id spiffeid.ID) error {
 		if slices.Contains(domains, id.TrustDomain().Name()) && (id.Path() == "/spike/nexus" || strings.HasPrefix(id.Path(), "/spike/nexus/")) {
 			return nil
@@ -68,9 +68,9 @@ func Nexus(domains ...string) func(spiffeid.ID) error {
 	}
 }
 
-// TLS13 makes c refuse versions before TLS 1.3, and returns c. It is for connections between
+// RequireTLS13 makes c refuse versions before TLS 1.3, and returns c. It is for connections between
 // two programs of SPIKE HA.
-func TLS13(c *tls.Config) *tls.Config {
+func RequireTLS13(c *tls.Config) *tls.Config {
 	c.MinVersion = tls.VersionTLS13
 	return c
 }
@@ -79,9 +79,9 @@ func TLS13(c *tls.Config) *tls.Config {
 // logs hold the ids of callers.
 const maxIDBytes = 2048
 
-// verifier returns a function that checks the peer's chain. It is for VerifyConnection, which
+// newConnectionVerifier returns a function that checks the peer's chain. It is for VerifyConnection, which
 // would also run on a resumed session, unlike VerifyPeerCertificate.
-func (s *Source) verifier(authorize func(spiffeid.ID) error) func(tls.ConnectionState) error {
+func (s *Source) newConnectionVerifier(authorize func(spiffeid.ID) error) func(tls.ConnectionState) error {
 	return func(cs tls.ConnectionState) error {
 		id, _, err := x509svid.Verify(cs.PeerCertificates, s.bundles)
 		if err != nil {

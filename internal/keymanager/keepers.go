@@ -18,13 +18,13 @@ import (
 )
 
 const (
-	// lookTimeout bounds a check of all Keepers. The check reports a Keeper that hangs.
-	lookTimeout = 2 * time.Second
-	// lookFresh is the greatest age of a check that the status shows. So the status seldom waits
+	// healthCheckTimeout bounds a check of all Keepers. The check reports a Keeper that hangs.
+	healthCheckTimeout = 2 * time.Second
+	// statusMaxAge is the greatest age of a check that the status shows. So the status seldom waits
 	// for the Keepers, and makes few requests to them.
-	lookFresh = time.Second
-	// watchFresh is the time for which the metrics show the last check of the refilling loop.
-	watchFresh = 30 * time.Second
+	statusMaxAge = time.Second
+	// metricsMaxAge is the time for which the metrics show the last check of the refilling loop.
+	metricsMaxAge = 30 * time.Second
 )
 
 // Keeper is a seal.Keeper that also reports its status.
@@ -33,64 +33,64 @@ type Keeper interface {
 	Status(context.Context) (keeper.Status, error)
 }
 
-// keepers checks the Keepers for this peer. Concurrent callers share one check. It is safe for
+// keeperMonitor checks the Keepers for this peer. Concurrent callers share one check. It is safe for
 // concurrent use.
-type keepers struct {
+type keeperMonitor struct {
 	list    []Keeper
 	replica *replica.Replica
 	seal    *seal.Seal
 	log     *slog.Logger
 	now     func() time.Time
-	life    context.Context
+	ctx     context.Context
 
-	mu      sync.Mutex // guards the rest
-	running *look
-	last    *look                // last finished check
-	contact map[string]time.Time // time of the last answer of each Keeper
-	few     time.Time            // time since which too few Keepers are good; zero if enough are
-	watched *look                // last check of the refilling loop
+	mu              sync.Mutex // guards the rest
+	inFlight        *healthCheck
+	lastCheck       *healthCheck         // last finished check
+	lastContact     map[string]time.Time // time of the last answer of each Keeper
+	tooFewSince     time.Time            // time since which too few Keepers are good; zero if enough are
+	lastRefillCheck *healthCheck         // last check of the refilling loop
 }
 
-// look is one check of all Keepers. Its results are valid when done is closed.
-type look struct {
-	began   time.Time
-	done    chan struct{}
-	set     seal.ShareSet
-	inUse   [16]byte // share set whose root key this peer had; zero if it was sealed
-	reports []seal.KeeperReport
-	err     error
+// healthCheck is one check of all Keepers. Its results are valid when done is closed.
+type healthCheck struct {
+	startedAt     time.Time
+	done          chan struct{}
+	shareSet      seal.ShareSet
+	shareSetInUse [16]byte // share set whose root key this peer had; zero if it was sealed
+	reports       []seal.KeeperReport
+	err           error
 
-	interviewed sync.Once
-	interviews  []interview // one for each report; see keepers.interviewAll
+	statusOnce sync.Once
+	statuses   []keeperStatus // one for each report; see keepers.fetchStatuses
 }
 
 // wasSealed reports whether this peer had no keys during the check.
-func (l *look) wasSealed() bool { return l.inUse == [16]byte{} }
+func (l *healthCheck) wasSealed() bool { return l.shareSetInUse == [16]byte{} }
 
-// hasProofs reports whether this peer had the root key of the checked set, and so could verify
+// canVerifyProofs reports whether this peer had the root key of the checked set, and so could verify
 // proofs. It lacks that key while it is sealed, and for a moment after a rekey.
-func (l *look) hasProofs() bool { return l.inUse == l.set.ID }
+func (l *healthCheck) canVerifyProofs() bool { return l.shareSetInUse == l.shareSet.ID }
 
-// interview is what a Keeper says about itself.
-type interview struct {
-	said keeper.Status
-	err  error
+// keeperStatus is what a Keeper says about itself.
+type keeperStatus struct {
+	status keeper.Status
+	err    error
 }
 
-// good returns the number of Keepers that have proved their share. If this peer lacked the root
+// healthyCount returns the number of Keepers that have proved their share. If this peer lacked the root
 // key, it counts the Keepers that say that they hold it.
-func (l *look) good() int {
-	good := seal.Count(l.reports)
+func (l *healthCheck) healthyCount() int {
+	good := seal.CountHealthy(l.reports)
 	for _, r := range l.reports {
-		if r.Health == seal.Held {
+		if r.Health == seal.HealthUnverified {
 			good++
 		}
 	}
 	return good
 }
 
-// all returns the Keepers in the type that package seal needs.
-func (k *keepers) all() []seal.Keeper {
+// sealKeepers returns the Keepers in the type that package seal needs.
+func (k *keeperMonitor) sealKeepers() []seal.Keeper {
 	list := make([]seal.Keeper, len(k.list))
 	for i := range k.list {
 		list[i] = k.list[i]
@@ -100,31 +100,31 @@ func (k *keepers) all() []seal.Keeper {
 
 // isCurrent reports whether l is of the current share set, and whether this peer still has the
 // root key that it had then.
-func (k *keepers) isCurrent(l *look) bool {
+func (k *keeperMonitor) isCurrent(l *healthCheck) bool {
 	set := replica.SealState(k.replica.View()).Committed
 	inUse, _ := k.seal.ShareSetInUse()
-	return l.err == nil && set != nil && set.ID == l.set.ID && inUse == l.inUse
+	return l.err == nil && set != nil && set.ID == l.shareSet.ID && inUse == l.shareSetInUse
 }
 
-// lookSince returns a check that began at or after since. It may be the last check, the one in
+// checkSince returns a check that began at or after since. It may be the last check, the one in
 // progress, or a new one. A check that a rekey or a seal has overtaken is repeated.
-func (k *keepers) lookSince(ctx context.Context, since time.Time) (*look, error) {
+func (k *keeperMonitor) checkSince(ctx context.Context, since time.Time) (*healthCheck, error) {
 	for {
 		k.mu.Lock()
-		if l := k.last; l != nil && !l.began.Before(since) && k.isCurrent(l) {
+		if l := k.lastCheck; l != nil && !l.startedAt.Before(since) && k.isCurrent(l) {
 			k.mu.Unlock()
 			return l, l.err
 		}
-		l := k.running
+		l := k.inFlight
 		if l == nil {
-			l = &look{began: k.now(), done: make(chan struct{})}
-			k.running = l
-			go k.look(l)
+			l = &healthCheck{startedAt: k.now(), done: make(chan struct{})}
+			k.inFlight = l
+			go k.runCheck(l)
 		}
 		k.mu.Unlock()
 		select {
 		case <-l.done:
-			if !l.began.Before(since) && (l.err != nil || k.isCurrent(l)) {
+			if !l.startedAt.Before(since) && (l.err != nil || k.isCurrent(l)) {
 				return l, l.err
 			}
 		case <-ctx.Done():
@@ -133,68 +133,68 @@ func (k *keepers) lookSince(ctx context.Context, since time.Time) (*look, error)
 	}
 }
 
-func (k *keepers) look(l *look) {
-	ctx, cancel := context.WithTimeout(k.life, lookTimeout)
+func (k *keeperMonitor) runCheck(l *healthCheck) {
+	ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 	defer cancel()
 	st := replica.SealState(k.replica.View())
 	if st.Committed != nil {
-		l.set = *st.Committed
+		l.shareSet = *st.Committed
 	}
-	l.inUse, _ = k.seal.ShareSetInUse()
-	l.reports, l.err = k.seal.Inspect(ctx, st, k.all())
-	if k.life.Err() != nil { // this peer stops, so no Keeper was asked
-		l.err = k.life.Err()
+	l.shareSetInUse, _ = k.seal.ShareSetInUse()
+	l.reports, l.err = k.seal.Inspect(ctx, st, k.sealKeepers())
+	if k.ctx.Err() != nil { // this peer stops, so no Keeper was asked
+		l.err = k.ctx.Err()
 	}
-	k.publish(l)
+	k.recordCheck(l)
 }
 
-// publish stores the results of a finished check. A refill counts as a check.
-func (k *keepers) publish(l *look) {
+// recordCheck stores the results of a finished check. A refill counts as a check.
+func (k *keeperMonitor) recordCheck(l *healthCheck) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for _, r := range l.reports {
-		if r.Health != seal.Unreachable && r.Health != seal.Unknown {
-			k.contact[r.Name] = k.now()
+		if r.Health != seal.HealthUnreachable && r.Health != seal.HealthUnknown {
+			k.lastContact[r.Name] = k.now()
 		}
 	}
 	if k.isCurrent(l) { // after a rekey, good Keepers refuse to prove the previous set
-		k.noteFew(l)
+		k.updateTooFewAlarm(l)
 	}
-	if k.last == nil || !l.began.Before(k.last.began) {
-		k.last = l
+	if k.lastCheck == nil || !l.startedAt.Before(k.lastCheck.startedAt) {
+		k.lastCheck = l
 	}
-	if k.running == l {
-		k.running = nil
+	if k.inFlight == l {
+		k.inFlight = nil
 	}
 	close(l.done)
 }
 
-// noteFew logs when the alarm begins and ends. The caller holds the mutex.
-func (k *keepers) noteFew(l *look) {
-	switch few := l.good() <= l.set.Threshold; {
-	case few && k.few.IsZero():
-		k.few = k.now()
-		k.log.Warn("alarm", "kind", alarmFew, "detail", describeFew(l))
-	case !few && !k.few.IsZero():
-		k.few = time.Time{}
-		k.log.Info("the alarm is over", "kind", alarmFew, "good", l.good(), "threshold", l.set.Threshold)
+// updateTooFewAlarm logs when the alarm begins and ends. The caller holds the mutex.
+func (k *keeperMonitor) updateTooFewAlarm(l *healthCheck) {
+	switch few := l.healthyCount() <= l.shareSet.Threshold; {
+	case few && k.tooFewSince.IsZero():
+		k.tooFewSince = k.now()
+		k.log.Warn("alarm", "kind", alarmTooFewKeepers, "detail", describeTooFewKeepers(l))
+	case !few && !k.tooFewSince.IsZero():
+		k.tooFewSince = time.Time{}
+		k.log.Info("the alarm is over", "kind", alarmTooFewKeepers, "good", l.healthyCount(), "threshold", l.shareSet.Threshold)
 	}
 }
 
-// alarmFew is on while there is no spare good Keeper. If one more fails, or already now, restarted
+// alarmTooFewKeepers is on while there is no spare good Keeper. If one more fails, or already now, restarted
 // peers cannot unseal.
-const alarmFew = "keepers-few"
+const alarmTooFewKeepers = "keepers-few"
 
-// describeFew returns the text of the alarm for the current numbers.
-func describeFew(l *look) string {
-	good, t := l.good(), l.set.Threshold
-	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.set.Shares, t)
+// describeTooFewKeepers returns the text of the alarm for the current numbers.
+func describeTooFewKeepers(l *healthCheck) string {
+	good, t := l.healthyCount(), l.shareSet.Threshold
+	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.shareSet.Shares, t)
 	switch {
 	case good < t && l.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
 		text += "a peer that has its keys fills Keepers that are empty; when no peer has, only recovery shares open the cluster ('spikectl operator restore FILE --identity KEY')"
 	case good < t:
 		text += "a peer that restarts stays sealed; restart none, and bring Keepers back ('spikectl keeper list')"
-	case t == l.set.Shares:
+	case t == l.shareSet.Shares:
 		text += "every share is needed, so the loss of any Keeper keeps peers that restart sealed, always; only more shares than the threshold end this alarm"
 	default:
 		text += "with one less, a peer that restarts stays sealed; bring the others back ('spikectl keeper list')"
@@ -203,58 +203,58 @@ func describeFew(l *look) string {
 }
 
 // alarms returns the alarms that result from a check.
-func (k *keepers) alarms(l *look) []types.Alarm {
+func (k *keeperMonitor) alarms(l *healthCheck) []types.Alarm {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if l.err != nil || l.good() > l.set.Threshold {
+	if l.err != nil || l.healthyCount() > l.shareSet.Threshold {
 		return nil
 	}
-	since := k.few
+	since := k.tooFewSince
 	if since.IsZero() { // the alarm has ended since
-		since = l.began
+		since = l.startedAt
 	}
-	return []types.Alarm{{Kind: alarmFew, Detail: describeFew(l), Since: since}}
+	return []types.Alarm{{Kind: alarmTooFewKeepers, Detail: describeTooFewKeepers(l), Since: since}}
 }
 
-func (k *keepers) contacted(name string) *time.Time {
+func (k *keeperMonitor) lastContactTime(name string) *time.Time {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if at, ok := k.contact[name]; ok {
+	if at, ok := k.lastContact[name]; ok {
 		return &at
 	}
 	return nil
 }
 
 // status returns the result of a check for one Keeper.
-func (k *keepers) status(l *look, r seal.KeeperReport) types.KeeperStatus {
-	status := types.KeeperStatus{Name: r.Name, Index: r.Index, Health: string(r.Health), Detail: r.Detail, LastContact: k.contacted(r.Name)}
+func (k *keeperMonitor) status(l *healthCheck, r seal.KeeperReport) types.KeeperStatus {
+	status := types.KeeperStatus{Name: r.Name, Index: r.Index, Health: string(r.Health), Detail: r.Detail, LastContact: k.lastContactTime(r.Name)}
 	if r.Index > 0 {
-		status.ShareSet = hex.EncodeToString(l.set.ID[:])
+		status.ShareSet = hex.EncodeToString(l.shareSet.ID[:])
 	}
 	return status
 }
 
-// watch stores the last check of the refilling loop.
-func (k *keepers) watch(l *look) {
+// setLastRefillCheck stores the last check of the refilling loop.
+func (k *keeperMonitor) setLastRefillCheck(l *healthCheck) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.watched = l
+	k.lastRefillCheck = l
 }
 
 // KeeperNames returns the names of the Keepers that this peer knows.
-func (c *Custody) KeeperNames() (names []string) {
+func (c *Manager) KeeperNames() (names []string) {
 	for _, k := range c.keepers.list {
 		names = append(names, k.Name())
 	}
 	return names
 }
 
-// Watched returns the recent reports of this peer's refilling loop, or false if there are none.
-func (c *Custody) Watched() ([]seal.KeeperReport, bool) {
+// RecentKeeperReports returns the recent reports of this peer's refilling loop, or false if there are none.
+func (c *Manager) RecentKeeperReports() ([]seal.KeeperReport, bool) {
 	c.keepers.mu.Lock()
 	defer c.keepers.mu.Unlock()
-	l := c.keepers.watched
-	if l == nil || c.now().Sub(l.began) > watchFresh {
+	l := c.keepers.lastRefillCheck
+	if l == nil || c.now().Sub(l.startedAt) > metricsMaxAge {
 		return nil, false
 	}
 	return l.reports, true
@@ -262,12 +262,12 @@ func (c *Custody) Watched() ([]seal.KeeperReport, bool) {
 
 // KeeperStatus returns the state of the Keepers from a recent check, and the resulting alarms of
 // the cluster.
-func (c *Custody) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []types.Alarm) {
+func (c *Manager) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []types.Alarm) {
 	list := []types.KeeperStatus{}
-	l, err := c.keepers.lookSince(ctx, c.now().Add(-lookFresh))
+	l, err := c.keepers.checkSince(ctx, c.now().Add(-statusMaxAge))
 	if err != nil {
 		for _, name := range c.KeeperNames() {
-			list = append(list, types.KeeperStatus{Name: name, Health: "unknown", Detail: err.Error(), LastContact: c.keepers.contacted(name)})
+			list = append(list, types.KeeperStatus{Name: name, Health: "unknown", Detail: err.Error(), LastContact: c.keepers.lastContactTime(name)})
 		}
 		return list, nil
 	}
@@ -277,78 +277,78 @@ func (c *Custody) KeeperStatus(ctx context.Context) ([]types.KeeperStatus, []typ
 	return list, c.keepers.alarms(l)
 }
 
-// Keepers returns everything that this peer knows about the Keepers, and the status that each one
-// reports. If prove is true, the Keepers prove their shares now. Only an unsealed peer can verify
+// ListKeepers returns everything that this peer knows about the ListKeepers, and the status that each one
+// reports. If prove is true, the ListKeepers prove their shares now. Only an unsealed peer can verify
 // that.
-func (c *Custody) Keepers(ctx context.Context, prove bool) (answer types.KeepersAnswer, err error) {
+func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.KeepersResponse, err error) {
 	since := c.now()
-	if prove && c.seal.Sealed() {
-		return answer, errSealedProof()
+	if prove && c.seal.IsSealed() {
+		return answer, sealedCannotVerifyError()
 	}
 	if !prove {
-		since = since.Add(-lookFresh)
+		since = since.Add(-statusMaxAge)
 	}
-	l, err := c.keepers.lookSince(ctx, since)
+	l, err := c.keepers.checkSince(ctx, since)
 	switch {
-	case errors.Is(err, seal.ErrNotInitialised):
+	case errors.Is(err, seal.ErrNotInitialized):
 		return answer, secret.Errorf(secret.CodeUnavailable, "the cluster has no root key yet, and the Keepers no shares")
 	case err != nil && ctx.Err() != nil:
 		return answer, secret.Errorf(secret.CodeUnavailable, "the Keepers were not all asked in time")
 	case err != nil:
 		return answer, err
 	case prove && l.wasSealed():
-		return answer, errSealedProof()
-	case prove && !l.hasProofs():
+		return answer, sealedCannotVerifyError()
+	case prove && !l.canVerifyProofs():
 		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify proofs before it has the root key of the last rekey; ask again, or ask another peer")
 	}
-	answer = types.KeepersAnswer{ShareSet: hex.EncodeToString(l.set.ID[:]), Shares: l.set.Shares, Threshold: l.set.Threshold, Good: seal.Count(l.reports),
+	answer = types.KeepersResponse{ShareSet: hex.EncodeToString(l.shareSet.ID[:]), Shares: l.shareSet.Shares, Threshold: l.shareSet.Threshold, Verified: seal.CountHealthy(l.reports),
 		Keepers: make([]types.KeeperInfo, len(l.reports))}
 	if pending := replica.SealState(c.replica.View()).Pending; pending != nil {
 		answer.PendingSet = hex.EncodeToString(pending.ID[:])
 	}
-	for i, in := range c.keepers.interviewAll(l) {
-		answer.Keepers[i] = in.info(c.keepers.status(l, l.reports[i]))
+	for i, in := range c.keepers.fetchStatuses(l) {
+		answer.Keepers[i] = in.toKeeperInfo(c.keepers.status(l, l.reports[i]))
 	}
 	return answer, nil
 }
 
-func errSealedProof() error {
+func sealedCannotVerifyError() error {
 	return secret.Errorf(secret.CodeSealed, "only an unsealed peer can tell a right proof from a wrong one, and this one has no keys: ask another")
 }
 
-// interviewAll asks the Keepers that answered a check for their status. It asks once for each check,
+// fetchStatuses asks the Keepers that answered a check for their status. It asks once for each check,
 // so that many callers cause no more requests than one.
-func (k *keepers) interviewAll(l *look) []interview {
-	l.interviewed.Do(func() {
-		ctx, cancel := context.WithTimeout(k.life, lookTimeout)
+func (k *keeperMonitor) fetchStatuses(l *healthCheck) []keeperStatus {
+	l.statusOnce.Do(func() {
+		ctx, cancel := context.WithTimeout(k.ctx, healthCheckTimeout)
 		defer cancel()
-		l.interviews = make([]interview, len(l.reports))
-		var wait sync.WaitGroup
+		l.statuses = make([]keeperStatus, len(l.reports))
+		var wg sync.WaitGroup
 		for i, r := range l.reports {
 			at := slices.IndexFunc(k.list, func(known Keeper) bool { return known.Name() == r.Name })
-			if at >= 0 && r.Health != seal.Unreachable {
-				wait.Go(func() { l.interviews[i].said, l.interviews[i].err = k.list[at].Status(ctx) })
+			if at >= 0 && r.Health != seal.HealthUnreachable {
+				wg.Go(func() { l.statuses[i].status, l.statuses[i].err = k.list[at].Status(ctx) })
 			}
 		}
-		wait.Wait()
+		wg.Wait()
 	})
-	return l.interviews
+	return l.statuses
 }
 
-// info joins what a Keeper has said with the result of its check.
-func (in interview) info(status types.KeeperStatus) types.KeeperInfo {
-	info := types.KeeperInfo{KeeperStatus: status, Version: in.said.Version, Holds: []types.KeeperSlot{}, Askers: []types.KeeperAsker{}}
+// toKeeperInfo joins what a Keeper has said with the result of its check.
+func (in keeperStatus) toKeeperInfo(status types.KeeperStatus) types.KeeperInfo {
+	info := types.KeeperInfo{KeeperStatus: status, Version: in.status.Version, Shares: []types.KeeperShare{}, Callers: []types.KeeperCaller{}}
 	if in.err != nil {
-		info.Silence = in.err.Error()
+		info.UnreachableReason = in.err.Error()
 	}
-	if !in.said.Started.IsZero() {
-		info.Started = &in.said.Started
+	if !in.status.Started.IsZero() {
+		info.Started = &in.status.Started
 	}
-	for _, s := range in.said.Slots {
-		info.Holds = append(info.Holds, types.KeeperSlot{Set: hex.EncodeToString(s.Set[:]), Index: s.Index, Current: s.Current})
+	for _, s := range in.status.Slots {
+		info.Shares = append(info.Shares, types.KeeperShare{Set: hex.EncodeToString(s.Set[:]), Index: s.Index, Current: s.Current})
 	}
-	for _, a := range in.said.Askers {
-		info.Askers = append(info.Askers, types.KeeperAsker(a))
+	for _, a := range in.status.Askers {
+		info.Callers = append(info.Callers, types.KeeperCaller(a))
 	}
 	return info
 }

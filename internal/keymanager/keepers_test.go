@@ -12,15 +12,15 @@ import (
 
 // A rekey ends while a check waits for a Keeper, which has dropped the previous share by then. That
 // Keeper is good, and must not be reported otherwise.
-func TestCheckThatARekeyOvertakesIsRepeated(t *testing.T) {
+func TestHealthCheckIsRepeatedAfterConcurrentRekey(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	p.world.keepers[0].beforeProof.Store(new(func() {
 		if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 			t.Error(err)
 		}
 	}))
-	if answer, err := p.Keepers(ctx, true); err != nil || answer.Good != 3 {
+	if answer, err := p.ListKeepers(ctx, true); err != nil || answer.Verified != 3 {
 		t.Errorf("%+v, %v", answer, err)
 	}
 }
@@ -29,19 +29,19 @@ func TestCheckThatARekeyOvertakesIsRepeated(t *testing.T) {
 // proofs, and must not take that for a fault of the Keepers.
 func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	p.world.frozen.Store(new(time.Now().Add(time.Minute))) // so one check stays recent
 	p.world.keepers[0].beforeSettle.Store(new(func() {
 		// The peer may already have fetched the new key from the Keepers.
-		if answer, err := p.Keepers(ctx, true); answer.Good != 3 && secret.CodeOf(err) != secret.CodeUnavailable {
-			t.Errorf("during the rekey: %d are good, %v", answer.Good, err)
+		if answer, err := p.ListKeepers(ctx, true); answer.Verified != 3 && secret.CodeOf(err) != secret.CodeUnavailable {
+			t.Errorf("during the rekey: %d are good, %v", answer.Verified, err)
 		}
 	}))
 	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 		t.Fatal(err)
 	}
-	if answer, err := p.Keepers(ctx, false); err != nil || answer.Good != 3 {
-		t.Errorf("after the rekey: %d are good, %v", answer.Good, err)
+	if answer, err := p.ListKeepers(ctx, false); err != nil || answer.Verified != 3 {
+		t.Errorf("after the rekey: %d are good, %v", answer.Verified, err)
 	}
 }
 
@@ -49,11 +49,11 @@ func TestCheckBeforeTheNewKeyIsInUseBlamesNoKeeper(t *testing.T) {
 // the last copy of that key, and the alarm must say so.
 func TestPeerBehindARekeyWarnsOfRestarts(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	var alarms []types.Alarm
 	p.world.keepers[0].beforeSettle.Store(new(func() {
 		p.world.noRefill.Store(true)
-		p.world.lose()
+		p.world.restartKeepers()
 		p.world.ahead.Add(int64(time.Minute)) // so no earlier check is recent
 		_, alarms = p.KeeperStatus(ctx)
 	}))
@@ -67,13 +67,13 @@ func TestPeerBehindARekeyWarnsOfRestarts(t *testing.T) {
 
 func TestCallersShareTheStatusOfAKeeper(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	p.world.frozen.Store(new(time.Now().Add(time.Minute))) // so one check stays recent
 	var callers sync.WaitGroup
 	const many = 50
 	for range many {
 		callers.Go(func() {
-			if answer, err := p.Keepers(ctx, false); err != nil || answer.Keepers[0].Version != "test" {
+			if answer, err := p.ListKeepers(ctx, false); err != nil || answer.Keepers[0].Version != "test" {
 				t.Errorf("%+v, %v", answer, err)
 			}
 		})

@@ -16,26 +16,26 @@ import (
 )
 
 // RotateKeys puts a keyring with new keys into the log. It changes no records. The leader encrypts
-// them again later (runRotate).
-func (c *Custody) RotateKeys(ctx context.Context, q types.RotateRequest) error {
-	list := seal.Rotatable
+// them again later (runKeyRotation).
+func (c *Manager) RotateKeys(ctx context.Context, q types.RotateRequest) error {
+	list := seal.RotatablePurposes
 	if len(q.Purposes) > 0 {
 		list = nil
 		for _, p := range q.Purposes {
 			list = append(list, seal.Purpose(p))
 		}
 	}
-	ledger := pinned{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
-	if err := c.MayChangeKeys(); err != nil {
+	ledger := pinnedLedger{c.ledger(), c.replica.View().Seal().GetCommitted().GetId()}
+	if err := c.CheckKeyChangeAllowed(); err != nil {
 		return err
 	}
-	return replica.KeyringError(c.seal.Rotate(ctx, ledger, list))
+	return replica.TranslateKeyringError(c.seal.Rotate(ctx, ledger, list))
 }
 
-// MayChangeKeys returns an error while a serving peer lacks the committed root key. A rotation or a
+// CheckKeyChangeAllowed returns an error while a serving peer lacks the committed root key. A rotation or a
 // restore would seal that peer, because it cannot open the keys that they bring.
-func (c *Custody) MayChangeKeys() error {
-	late, _, _ := c.behind()
+func (c *Manager) CheckKeyChangeAllowed() error {
+	late, _, _ := c.peersOnOldRootKey()
 	if len(late) == 0 {
 		return nil
 	}
@@ -45,21 +45,21 @@ func (c *Custody) MayChangeKeys() error {
 }
 
 // PruneKeys permanently deletes archived keys.
-func (c *Custody) PruneKeys(ctx context.Context, q types.PruneKeysRequest) (types.PruneKeysAnswer, error) {
-	pruned, err := c.seal.Prune(ctx, c.ledger(), q.Before)
-	return types.PruneKeysAnswer{Pruned: pruned}, replica.KeyringError(err)
+func (c *Manager) PruneKeys(ctx context.Context, q types.PruneKeysRequest) (types.PruneKeysResponse, error) {
+	pruned, err := c.seal.PruneKeys(ctx, c.ledger(), q.Before)
+	return types.PruneKeysResponse{Pruned: pruned}, replica.TranslateKeyringError(err)
 }
 
-// Keys describes the keys, and counts the records under each one. It reads the headers of the
+// KeyStatus describes the keys, and counts the records under each one. It reads the headers of the
 // ciphertexts and decrypts nothing.
-func (c *Custody) Keys(ctx context.Context) (types.KeysAnswer, error) {
+func (c *Manager) KeyStatus(ctx context.Context) (types.KeysResponse, error) {
 	if _, err := c.ledger().State(ctx); err != nil {
-		return types.KeysAnswer{}, replica.Unavailable(err)
+		return types.KeysResponse{}, replica.WrapUnavailable(err)
 	}
 	view := c.replica.View()
 	epochs, err := c.seal.Epochs(replica.SealState(view))
 	if err != nil {
-		return types.KeysAnswer{}, replica.KeyringError(err)
+		return types.KeysResponse{}, replica.TranslateKeyringError(err)
 	}
 	uses := make([]int, len(epochs))
 	count := func(sealed []byte) {
@@ -73,7 +73,7 @@ func (c *Custody) Keys(ctx context.Context) (types.KeysAnswer, error) {
 	}
 	next, stop := iter.Pull(ciphertexts(view))
 	defer stop()
-	err = c.cfg.Turns.Work(ctx, "key status", func() (more bool) {
+	err = c.cfg.Scheduler.RunInSlices(ctx, "key status", func() (more bool) {
 		var some []byte
 		for range 100 {
 			if some, more = next(); !more {
@@ -84,18 +84,18 @@ func (c *Custody) Keys(ctx context.Context) (types.KeysAnswer, error) {
 		return true
 	})
 	if err != nil {
-		return types.KeysAnswer{}, err
+		return types.KeysResponse{}, err
 	}
 	pb := view.Seal()
-	status := types.KeysAnswer{Epochs: make([]types.KeyEpoch, 0, len(epochs)), ShareSet: describeSet(pb.Committed), Pending: describeSet(pb.Pending), Inherited: c.seal.Inherited()}
+	status := types.KeysResponse{Epochs: make([]types.KeyEpoch, 0, len(epochs)), ShareSet: toShareSetInfo(pb.Committed), Pending: toShareSetInfo(pb.Pending), Inherited: c.seal.HasInheritedKeys()}
 	for i, e := range epochs {
 		k := types.KeyEpoch{Purpose: string(e.Purpose), ID: hex.EncodeToString(e.ID), Status: string(e.Status), Created: e.Created}
-		if e.Purpose == seal.Data || e.Purpose == seal.Path {
+		if e.Purpose == seal.PurposeData || e.Purpose == seal.PurposePath {
 			k.Records = &uses[i]
 		}
-		if e.Purpose == seal.Data {
+		if e.Purpose == seal.PurposeData {
 			status.Records += *k.Records
-			if e.Status != seal.Current {
+			if e.Status != seal.EpochCurrent {
 				status.Stale += *k.Records
 			}
 		}
@@ -125,7 +125,7 @@ func ciphertexts(view *fsm.View) iter.Seq[[]byte] {
 	}
 }
 
-func describeSet(pb *fsmpb.ShareSet) *types.ShareSet {
+func toShareSetInfo(pb *fsmpb.ShareSet) *types.ShareSet {
 	if pb == nil {
 		return nil
 	}

@@ -14,15 +14,15 @@ import (
 
 // The root key exists in the memory of the peers, and as shares in the memory of the Keepers. Only
 // recovery files, which people keep, outlast both. Every operation that takes keys from peers calls
-// mayDrop first.
+// checkSafeToDropKeys first.
 
 // reasonLastKeys is the reason of a refusal that only force overrides.
 const reasonLastKeys = "last_keys"
 
-// mayDrop returns an error if the cluster could not be unsealed again after some peers have lost
+// checkSafeToDropKeys returns an error if the cluster could not be unsealed again after some peers have lost
 // their keys. These are the peers for which leaves returns true.
-func (c *Custody) mayDrop(ctx context.Context, st seal.State, leaves func(id string) bool) error {
-	lost := c.lostWithout(ctx, st, leaves)
+func (c *Manager) checkSafeToDropKeys(ctx context.Context, st seal.State, leaves func(id string) bool) error {
+	lost := c.describeKeyLossRisk(ctx, st, leaves)
 	if lost == "" {
 		return nil
 	}
@@ -30,18 +30,18 @@ func (c *Custody) mayDrop(ctx context.Context, st seal.State, leaves func(id str
 		". Write recovery shares ('spikectl operator recover --recipients-file FILE'), or bring the Keepers back ('spikectl keeper verify'). With --force, all secrets can be lost permanently"}
 }
 
-// MayVote returns an error while a learner lacks the keys that other peers have. A vote makes it count
+// CheckPromotable returns an error while a learner lacks the keys that other peers have. A vote makes it count
 // among the peers that may be lost. When it is the last one, it has to open the cluster, and the Keepers
 // give their shares only to peers that they know as members.
-func (c *Custody) MayVote(id string) error {
+func (c *Manager) CheckPromotable(id string) error {
 	st := replica.SealState(c.replica.View())
 	if st.Committed == nil || st.Sealed {
 		return nil
 	}
 	set, others, lacks := hex.EncodeToString(st.Committed.ID[:]), false, false
-	for _, h := range c.cfg.Members.Holders() {
+	for _, h := range c.cfg.Members.KeyStatuses() {
 		if h.ID == id {
-			lacks = h.ShareSet != set && !h.Votes && !h.Silent
+			lacks = h.ShareSet != set && !h.IsVoter && !h.IsUnreachable
 		} else {
 			others = others || h.ShareSet == set
 		}
@@ -53,100 +53,100 @@ func (c *Custody) MayVote(id string) error {
 		Message: id + " does not have its keys yet, which it gets from the Keepers within seconds; if it does not, 'spikectl status' says why"}
 }
 
-// lostWithout returns the reason why the cluster could not be unsealed again after some peers have
+// describeKeyLossRisk returns the reason why the cluster could not be unsealed again after some peers have
 // lost their keys, or an empty string. These are the peers for which leaves returns true. The
 // cluster can be unsealed if one of these holds:
 //
 //   - Another peer keeps its keys.
 //   - Recovery shares of the current share set were written.
 //   - Enough Keepers for the threshold prove their shares now.
-func (c *Custody) lostWithout(ctx context.Context, st seal.State, leaves func(id string) bool) string {
+func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, leaves func(id string) bool) string {
 	// If sealed, every peer drops its keys anyway.
 	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
 		return ""
 	}
-	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.Committed.ID && !c.Leaving() && !leaves(c.cfg.ID) {
+	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == st.Committed.ID && !c.IsLeaving() && !leaves(c.cfg.PeerID) {
 		// This peer keeps its keys. It asks no other, because one may be slow to answer.
 		return ""
 	}
 	set, drops := hex.EncodeToString(st.Committed.ID[:]), false
-	holders := c.cfg.Members.Holders()
+	holders := c.cfg.Members.KeyStatuses()
 	for _, h := range holders {
 		switch {
 		// This peer keeps its keys, and refills the Keepers.
-		case !leaves(h.ID) && h.ShareSet == set && h.ID != c.cfg.ID:
+		case !leaves(h.ID) && h.ShareSet == set && h.ID != c.cfg.PeerID:
 			return ""
 		// A peer that leaves may not report its share set, and a peer that is cut off may still
 		// have its keys.
-		case leaves(h.ID) && (h.ShareSet != "" || h.Serves || h.Silent):
+		case leaves(h.ID) && (h.ShareSet != "" || h.IsServing || h.IsUnreachable):
 			drops = true
 		}
 	}
 	if !drops {
 		return ""
 	}
-	proven := c.proven(ctx, holders, st.Committed.ID)
+	proven := c.collectProofs(ctx, holders, st.Committed.ID)
 	if proven.Good >= st.Committed.Threshold {
 		return ""
 	}
 	return fmt.Sprintf("no peer would have its keys afterwards, and nothing would open the cluster again: %d of %d Keepers prove their shares now and %d are needed (%s), "+
-		"and no recovery shares of the present share set were written", proven.Good, st.Committed.Shares, st.Committed.Threshold, proven.Others)
+		"and no recovery shares of the present share set were written", proven.Good, st.Committed.Shares, st.Committed.Threshold, proven.Faults)
 }
 
-// proof is the result of asking the Keepers to prove their shares.
-type proof struct {
+// proofSummary is the result of asking the Keepers to prove their shares.
+type proofSummary struct {
 	Good   int    `json:"good"`
-	Others string `json:"others"` // faults of the other Keepers
+	Faults string `json:"others"` // faults of the other Keepers
 }
 
-const callProve = "custody.prove"
+const rpcProve = "custody.prove"
 
-// proven asks the Keepers to prove their shares of the set now. If this peer has no keys to verify
+// collectProofs asks the Keepers to prove their shares of the set now. If this peer has no keys to verify
 // the proofs, it asks one of the holders to do it.
-func (c *Custody) proven(ctx context.Context, holders []Holder, set [16]byte) proof {
+func (c *Manager) collectProofs(ctx context.Context, holders []MemberKeyStatus, set [16]byte) proofSummary {
 	if inUse, ok := c.seal.ShareSetInUse(); ok && inUse == set {
-		p, _ := c.proveHere(ctx, set)
+		p, _ := c.handleProve(ctx, set)
 		return p
 	}
 	for _, h := range holders {
 		// A peer that leaves does not report its share set, but can still verify proofs.
-		hasKeys := h.ShareSet == hex.EncodeToString(set[:]) || h.ShareSet == "" && h.Serves
-		if h.ID == c.cfg.ID || !hasKeys {
+		hasKeys := h.ShareSet == hex.EncodeToString(set[:]) || h.ShareSet == "" && h.IsServing
+		if h.ID == c.cfg.PeerID || !hasKeys {
 			continue
 		}
-		if p, err := rpc.Ask[[16]byte, proof](ctx, c.cfg.Link, h.ID, callProve, set); err == nil {
+		if p, err := rpc.Call[[16]byte, proofSummary](ctx, c.cfg.Transport, h.ID, rpcProve, set); err == nil {
 			return p
 		}
 	}
-	return proof{Others: "no peer with keys answers, which could tell"}
+	return proofSummary{Faults: "no peer with keys answers, which could tell"}
 }
 
-func (c *Custody) proveHere(ctx context.Context, set [16]byte) (proof, error) {
-	switch l, err := c.keepers.lookSince(ctx, c.now()); {
+func (c *Manager) handleProve(ctx context.Context, set [16]byte) (proofSummary, error) {
+	switch l, err := c.keepers.checkSince(ctx, c.now()); {
 	case err != nil:
-		return proof{Others: err.Error()}, nil
-	case !l.hasProofs() || l.set.ID != set:
-		return proof{Others: "the keys changed in this moment"}, nil
+		return proofSummary{Faults: err.Error()}, nil
+	case !l.canVerifyProofs() || l.shareSet.ID != set:
+		return proofSummary{Faults: "the keys changed in this moment"}, nil
 	default:
-		return proof{seal.Count(l.reports), seal.Describe(l.reports)}, nil
+		return proofSummary{seal.CountHealthy(l.reports), seal.DescribeFaults(l.reports)}, nil
 	}
 }
 
-// WarnOfLast logs an error if this peer stops and is the last one with keys. Nothing can keep a
+// WarnIfLastUnsealed logs an error if this peer stops and is the last one with keys. Nothing can keep a
 // process from stopping.
-func (c *Custody) WarnOfLast(ctx context.Context) {
+func (c *Manager) WarnIfLastUnsealed(ctx context.Context) {
 	if _, ok := c.seal.ShareSetInUse(); !ok {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	if lost := c.lostWithout(ctx, replica.SealState(c.replica.View()), func(id string) bool { return id == c.cfg.ID }); lost != "" {
+	if lost := c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(id string) bool { return id == c.cfg.PeerID }); lost != "" {
 		c.log.Error("the last peer with keys stops; keep every Keeper that still runs running", "lost", lost)
 	}
 }
 
-// AlarmRecovery is on while no recovery shares of the current share set were written.
-const AlarmRecovery = "recovery-missing"
+// AlarmRecoveryMissing is on while no recovery shares of the current share set were written.
+const AlarmRecoveryMissing = "recovery-missing"
 
 // RecoveryAlarm returns this alarm if the state requires it.
 func RecoveryAlarm(st seal.State) []types.Alarm {
@@ -159,5 +159,5 @@ func RecoveryAlarm(st seal.State) []types.Alarm {
 	} else {
 		detail += "write them now: 'spikectl operator recover --recipients-file FILE'"
 	}
-	return []types.Alarm{{Kind: AlarmRecovery, Detail: detail}}
+	return []types.Alarm{{Kind: AlarmRecoveryMissing, Detail: detail}}
 }

@@ -20,8 +20,8 @@ import (
 // peer has the keys any more, enough of these shares unseal the cluster.
 
 // RecoveryShares returns the shares unencrypted, if the settings of the cluster allow it.
-func (c *Custody) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, error) {
-	st, err := c.initialised(ctx)
+func (c *Manager) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, error) {
+	st, err := c.readInitializedState(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -29,16 +29,16 @@ func (c *Custody) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, err
 	if !c.replica.View().Settings().WireRecovery {
 		return nil, secret.Errorf(secret.CodeDenied, "this cluster does not give out plaintext recovery shares")
 	}
-	shares, err := c.seal.Recovery(st)
-	return shares, replica.KeyringError(err)
+	shares, err := c.seal.RecoveryShares(st)
+	return shares, replica.TranslateKeyringError(err)
 }
 
-// initialised returns the newest state, or an error if the cluster has no shares yet.
-func (c *Custody) initialised(ctx context.Context) (seal.State, error) {
+// readInitializedState returns the newest state, or an error if the cluster has no shares yet.
+func (c *Manager) readInitializedState(ctx context.Context) (seal.State, error) {
 	st, err := c.ledger().State(ctx)
 	switch {
 	case err != nil:
-		err = replica.Unavailable(err)
+		err = replica.WrapUnavailable(err)
 	case st.Committed == nil:
 		err = secret.Errorf(secret.CodeUnavailable, "the cluster was never initialised; it has no shares to give")
 	}
@@ -46,7 +46,7 @@ func (c *Custody) initialised(ctx context.Context) (seal.State, error) {
 }
 
 // RecoveryFiles encrypts the shares to the recipients in turn.
-func (c *Custody) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (answer types.RecoverAnswer, err error) {
+func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (answer types.RecoverResponse, err error) {
 	recipients := q.Recipients
 	to := make([]recoveryfile.Recipient, len(recipients))
 	for i, text := range recipients {
@@ -54,7 +54,7 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 			return answer, secret.Invalid("recipients", fmt.Sprintf("number %d: %v", i+1, err))
 		}
 	}
-	st, err := c.initialised(ctx)
+	st, err := c.readInitializedState(ctx)
 	if err != nil {
 		return answer, err
 	}
@@ -71,9 +71,9 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	if len(recipients) > st.Committed.Shares {
 		return answer, secret.Invalid("recipients", fmt.Sprintf("there are %d shares, and more recipients than that", st.Committed.Shares))
 	}
-	shares, err := c.seal.Recovery(st)
+	shares, err := c.seal.RecoveryShares(st)
 	if err != nil {
-		return answer, replica.KeyringError(err)
+		return answer, replica.TranslateKeyringError(err)
 	}
 	answer.Files = make([]types.RecoveryFile, len(shares))
 	for i := range shares {
@@ -83,26 +83,26 @@ func (c *Custody) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 		content, writeErr := recoveryfile.Write(h, shares[i].Bytes[:], recipient)
 		shares[i].Wipe()
 		err = errors.Join(err, writeErr)
-		answer.Files[i] = types.RecoveryFile{Share: h.Index, Name: h.Name(), For: recipient.String(), Content: string(content)}
+		answer.Files[i] = types.RecoveryFile{Share: h.Index, Name: h.FileName(), Recipient: recipient.String(), Content: string(content)}
 	}
 	if err != nil {
-		return types.RecoverAnswer{}, &secret.Error{Code: secret.CodeInternal, Message: "the shares could not be encrypted", Cause: err}
+		return types.RecoverResponse{}, &secret.Error{Code: secret.CodeInternal, Message: "the shares could not be encrypted", Cause: err}
 	}
 	return answer, nil
 }
 
-// RecoveryWritten records that recovery shares of the set were written. The caller had the shares,
+// MarkRecoveryWritten records that recovery shares of the set were written. The caller had the shares,
 // and knows only that each one is on a disk, encrypted. The cluster cannot know whether people keep
 // the files.
-func (c *Custody) RecoveryWritten(ctx context.Context, q types.RecoveryWrittenRequest) error {
+func (c *Manager) MarkRecoveryWritten(ctx context.Context, q types.RecoveryWrittenRequest) error {
 	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
 		return err
 	}
-	result, err := c.replica.Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: set[:]}}})
+	result, err := c.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_RecordRecovery{RecordRecovery: &fsmpb.RecordRecovery{Committed: set[:]}}})
 	switch {
 	case err != nil:
-		return replica.Unavailable(err)
+		return replica.WrapUnavailable(err)
 	case result.Code == fsmpb.Code_SUPERSEDED:
 		return &secret.Error{Code: secret.CodeConflict, Reason: "superseded", Message: "the shares are of another share set than the cluster's: a rekey came first, and they no longer open the cluster; write new ones"}
 	case result.Code != fsmpb.Code_OK:
@@ -111,129 +111,129 @@ func (c *Custody) RecoveryWritten(ctx context.Context, q types.RecoveryWrittenRe
 	return nil
 }
 
-const callShare = "custody.share"
+const rpcSubmitShare = "custody.share"
 
-// Restore checks the share against its fingerprint, and then sends it to the leader, which collects
+// SubmitRecoveryShare checks the share against its fingerprint, and then sends it to the leader, which collects
 // shares. This is the only request that a peer forwards for a caller.
-func (c *Custody) Restore(ctx context.Context, share types.RestoreRequest) (types.RestoreAnswer, error) {
+func (c *Manager) SubmitRecoveryShare(ctx context.Context, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
 	st, err := c.ledger().State(ctx)
 	if err != nil {
-		return types.RestoreAnswer{}, replica.Unavailable(err)
+		return types.SubmitShareResponse{}, replica.WrapUnavailable(err)
 	}
-	if err := Restorable(st, share); err != nil {
-		return types.RestoreAnswer{}, err
+	if err := ValidateShare(st, share); err != nil {
+		return types.SubmitShareResponse{}, err
 	}
-	check := seal.NewCollector()
+	check := seal.NewShareCollector()
 	defer check.Close()
 	if _, err := check.Add(st, share.Index, share.Share); err != nil {
-		return types.RestoreAnswer{}, ShareError(err)
+		return types.SubmitShareResponse{}, ShareError(err)
 	}
-	return rpc.Ask[types.RestoreRequest, types.RestoreAnswer](ctx, c.cfg.Link, rpc.Leader, callShare, share)
+	return rpc.Call[types.SubmitShareRequest, types.SubmitShareResponse](ctx, c.cfg.Transport, rpc.ToLeader, rpcSubmitShare, share)
 }
 
-// Restorable returns an error if this share cannot be used with the given state.
-func Restorable(st seal.State, share types.RestoreRequest) error {
+// ValidateShare returns an error if this share cannot be used with the given state.
+func ValidateShare(st seal.State, share types.SubmitShareRequest) error {
 	switch {
 	case st.Committed == nil:
-		return ShareError(seal.ErrNotInitialised)
+		return ShareError(seal.ErrNotInitialized)
 	case st.Sealed:
-		return badShare("operator_sealed", "an operator sealed the cluster; 'spikectl operator unseal' first, then give the shares if the Keepers have none")
+		return invalidShareError("operator_sealed", "an operator sealed the cluster; 'spikectl operator unseal' first, then give the shares if the Keepers have none")
 	case len(share.Cluster) > 0 && !bytes.Equal(share.Cluster, st.Cluster.ID[:]):
-		return badShare("share_foreign_cluster", fmt.Sprintf("it is of the cluster %x, and this is %x", share.Cluster, st.Cluster.ID))
+		return invalidShareError("share_foreign_cluster", fmt.Sprintf("it is of the cluster %x, and this is %x", share.Cluster, st.Cluster.ID))
 	case len(share.Set) > 0 && !bytes.Equal(share.Set, st.Committed.ID[:]):
-		return badShare("share_foreign", fmt.Sprintf("it is of the share set %x, and the present one is %x: a rekey ended the older ones, or is not finished", share.Set, st.Committed.ID))
+		return invalidShareError("share_foreign", fmt.Sprintf("it is of the share set %x, and the present one is %x: a rekey ended the older ones, or is not finished", share.Set, st.Committed.ID))
 	}
 	return nil
 }
 
-// Collect stores a share for UnsealFrom, before there is a cluster.
-func (c *Custody) Collect(st seal.State, share types.RestoreRequest) (types.RestoreAnswer, error) {
-	if err := Restorable(st, share); err != nil {
-		return types.RestoreAnswer{}, err
+// CollectShare stores a share for UnsealFromArchive, before there is a cluster.
+func (c *Manager) CollectShare(st seal.State, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
+	if err := ValidateShare(st, share); err != nil {
+		return types.SubmitShareResponse{}, err
 	}
-	p, err := c.collector.Add(st, share.Index, share.Share)
+	p, err := c.shareCollector.Add(st, share.Index, share.Share)
 	if err != nil {
-		return types.RestoreAnswer{}, ShareError(err)
+		return types.SubmitShareResponse{}, ShareError(err)
 	}
-	return types.RestoreAnswer{Collected: p.Collected, Remaining: p.Remaining, Given: p.Given}, nil
+	return types.SubmitShareResponse{Collected: p.Collected, Remaining: p.Remaining, Submitted: p.Given}, nil
 }
 
-// collectHere collects shares on the leader. The share that completes the threshold unseals the
+// handleSubmitShare collects shares on the leader. The share that completes the threshold unseals the
 // leader. Then the leader refills the Keepers, and the other peers unseal from them.
-func (c *Custody) collectHere(ctx context.Context, share types.RestoreRequest) (answer types.RestoreAnswer, err error) {
+func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShareRequest) (answer types.SubmitShareResponse, err error) {
 	defer share.Wipe()
 	st, err := c.ledger().State(ctx)
 	if err != nil {
-		return answer, replica.Unavailable(err)
+		return answer, replica.WrapUnavailable(err)
 	}
 	switch {
-	case !c.seal.Sealed():
-		return answer, badShare("not_sealed", "the cluster is unsealed; there is nothing to restore")
+	case !c.seal.IsSealed():
+		return answer, invalidShareError("not_sealed", "the cluster is unsealed; there is nothing to restore")
 	case c.peerSealed.Load():
-		return answer, badShare("leader_sealed", "an operator sealed the peer that leads, which collects the shares: 'spikectl operator unseal --peer "+c.cfg.ID+"', or have another lead with 'spikectl cluster transfer'")
+		return answer, invalidShareError("leader_sealed", "an operator sealed the peer that leads, which collects the shares: 'spikectl operator unseal --peer "+c.cfg.PeerID+"', or have another lead with 'spikectl cluster transfer'")
 	}
-	if answer, err = c.Collect(st, share); err != nil {
+	if answer, err = c.CollectShare(st, share); err != nil {
 		return answer, err
 	}
 	// The seal or the leader changed in the meantime. This share may have come after the others
 	// were dropped.
-	if c.peerSealed.Load() || c.replica.View().Seal().Sealed || !c.replica.Leads() {
-		c.collector.Close()
-		return types.RestoreAnswer{}, badShare("sealed_or_deposed", "the cluster or its leader was sealed, or another leads, in this moment; see 'spikectl status' and give the shares again")
+	if c.peerSealed.Load() || c.replica.View().Seal().Sealed || !c.replica.IsLeader() {
+		c.shareCollector.Close()
+		return types.SubmitShareResponse{}, invalidShareError("sealed_or_deposed", "the cluster or its leader was sealed, or another leads, in this moment; see 'spikectl status' and give the shares again")
 	}
 	if answer.Remaining > 0 {
 		return answer, nil
 	}
 	failpoint.Hit(failpoint.SealRestoreCollected)
-	if err := c.seal.UnsealWith(st, c.collector); err != nil {
-		return answer, replica.KeyError(err)
+	if err := c.seal.UnsealWith(st, c.shareCollector); err != nil {
+		return answer, replica.TranslateSealError(err)
 	}
 	failpoint.Hit(failpoint.SealRestoreUnsealed)
-	c.collector.Close()
-	if err := c.open(ctx); err != nil {
+	c.shareCollector.Close()
+	if err := c.startServing(ctx); err != nil {
 		return answer, err
 	}
-	if _, err := c.seal.Refill(ctx, st, c.keepers.all()); err != nil {
+	if _, err := c.seal.Refill(ctx, st, c.keepers.sealKeepers()); err != nil {
 		c.log.Warn("the Keepers could not all be refilled after the restore; it is tried again", "error", err)
 	}
-	c.wakeOthers()
+	c.triggerUnsealOnPeers()
 	answer.Restored = true
 	return answer, nil
 }
 
-const callWake = "custody.wake"
+const rpcTriggerUnseal = "custody.wake"
 
-// wakeOthers makes the other peers try at once to get their keys. Otherwise they try within
-// unsealRetry.
-func (c *Custody) wakeOthers() {
-	for _, id := range c.cfg.Members.Others() {
+// triggerUnsealOnPeers makes the other peers try at once to get their keys. Otherwise they try within
+// maxUnsealBackoff.
+func (c *Manager) triggerUnsealOnPeers() {
+	for _, id := range c.cfg.Members.OtherIDs() {
 		go func() {
-			ctx, cancel := c.step()
+			ctx, cancel := c.stepContext()
 			defer cancel()
-			_, _ = rpc.Ask[struct{}, struct{}](ctx, c.cfg.Link, id, callWake, struct{}{})
+			_, _ = rpc.Call[struct{}, struct{}](ctx, c.cfg.Transport, id, rpcTriggerUnseal, struct{}{})
 		}()
 	}
 }
 
-// badShare returns an error about a share, with a reason for programs. The protocol of SPIKE has
+// invalidShareError returns an error about a share, with a reason for programs. The protocol of SPIKE has
 // one status and one code for all of these errors.
-func badShare(reason, message string) error {
+func invalidShareError(reason, message string) error {
 	return &secret.Error{Code: secret.CodeInvalid, Subject: "share", Message: message, Reason: reason}
 }
 
 // ShareError returns the error that callers get for an error of package seal about a share.
 func ShareError(err error) error {
 	switch {
-	case errors.Is(err, seal.ErrNotInitialised):
+	case errors.Is(err, seal.ErrNotInitialized):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster was never initialised; there is nothing to restore"}
 	case errors.Is(err, seal.ErrDuplicateShare):
-		return badShare("share_given_already", "the share of this index was given already")
+		return invalidShareError("share_given_already", "the share of this index was given already")
 	case errors.Is(err, seal.ErrShareIndex):
-		return badShare("share_index_unknown", "no share has this index")
+		return invalidShareError("share_index_unknown", "no share has this index")
 	case errors.Is(err, seal.ErrForeignShare):
-		return badShare("share_foreign", "it belongs to another share set")
+		return invalidShareError("share_foreign", "it belongs to another share set")
 	case errors.Is(err, seal.ErrWrongShare):
-		return badShare("share_wrong", "it is not the share of this index; it was refused and the others still count")
+		return invalidShareError("share_wrong", "it is not the share of this index; it was refused and the others still count")
 	}
 	return err
 }

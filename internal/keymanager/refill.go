@@ -10,66 +10,66 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// refillEvery is the time between two checks by the peer that looks after the Keepers. A check
+// keeperCheckInterval is the time between two checks by the peer that looks after the Keepers. A check
 // costs each Keeper one proof. A restarted Keeper gets its share again within about this time.
-const refillEvery = 2 * time.Second
+const keeperCheckInterval = 2 * time.Second
 
-// runRefill keeps the Keepers supplied with their shares, and tells them the members of the cluster.
-// It does both every KeeperInterval, and at once when a check finds a Keeper without its share or
+// runKeeperRefill keeps the Keepers supplied with their shares, and tells them the members of the cluster.
+// It does both every KeeperRefillInterval, and at once when a check finds a Keeper without its share or
 // without the current members.
 //
 // A refill needs the committed root key. Normally the leader does it. If the leader lacks that key, for
 // example because it is sealed or after a rekey, every peer that has the key does it. Concurrent
 // refills do no harm, because they place the same shares. Telling the members needs no key, so the
 // leader always does that: a removal must reach the Keepers of a sealed cluster, too.
-func (c *Custody) runRefill() {
+func (c *Manager) runKeeperRefill() {
 	last := c.now()
-	for wait.Sleep(c.life, refillEvery) {
+	for wait.Sleep(c.ctx, keeperCheckInterval) {
 		st := replica.SealState(c.replica.View())
 		set, hasKeys := c.seal.ShareSetInUse()
 		canRefill := hasKeys && !st.Sealed && st.Committed != nil && set == st.Committed.ID
-		if st.Committed == nil || !c.replica.Leads() && !(canRefill && c.leaderLacks(set)) {
-			c.noteRosters(nil) // another peer looks after the Keepers
+		if st.Committed == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingKey(set)) {
+			c.updateRosterAlarm(nil) // another peer looks after the Keepers
 			continue
 		}
-		l, err := c.keepers.lookSince(c.life, c.now())
+		l, err := c.keepers.checkSince(c.ctx, c.now())
 		if err == nil {
 			differences := c.compareRosters(l, st.Cluster.ID)
-			c.noteRosters(differences)
+			c.updateRosterAlarm(differences)
 			if canRefill {
-				c.keepers.watch(l)
+				c.keepers.setLastRefillCheck(l)
 			}
-			isRefillable := func(r seal.KeeperReport) bool { return r.Health.Refillable() }
-			isDue := c.now().Sub(last) >= c.cfg.KeeperInterval || slices.ContainsFunc(l.reports, isRefillable)
+			isRefillable := func(r seal.KeeperReport) bool { return r.Health.NeedsRefill() }
+			isDue := c.now().Sub(last) >= c.cfg.KeeperRefillInterval || slices.ContainsFunc(l.reports, isRefillable)
 			switch {
 			case canRefill && (isDue || len(differences) > 0):
 				last = c.now()
-				err = c.refill()
+				err = c.refillKeepers()
 			case len(differences) > 0:
-				err = c.tellMembers()
+				err = c.sendRosterToKeepers()
 			}
 		}
-		if err != nil && c.life.Err() == nil {
+		if err != nil && c.ctx.Err() == nil {
 			c.log.Warn("the Keepers could not be looked after", "error", err)
 		}
 	}
 }
 
-// tellMembers sends the Keepers the current members, without a key.
-func (c *Custody) tellMembers() error {
-	ctx, cancel := c.step()
+// sendRosterToKeepers sends the Keepers the current members, without a key.
+func (c *Manager) sendRosterToKeepers() error {
+	ctx, cancel := c.stepContext()
 	defer cancel()
 	st, err := c.ledger().State(ctx)
 	if err == nil {
-		c.seal.Settle(ctx, st, c.keepers.all())
+		c.seal.ActivateShares(ctx, st, c.keepers.sealKeepers())
 	}
 	return err
 }
 
-// refill gives the Keepers that need it their shares. It uses the newest state, because an older
+// refillKeepers gives the Keepers that need it their shares. It uses the newest state, because an older
 // one may have a share set that is no longer the cluster's.
-func (c *Custody) refill() error {
-	ctx, cancel := c.step()
+func (c *Manager) refillKeepers() error {
+	ctx, cancel := c.stepContext()
 	defer cancel()
 	st, err := c.ledger().State(ctx)
 	if err != nil {
@@ -78,12 +78,12 @@ func (c *Custody) refill() error {
 	if st.Committed == nil || st.Sealed {
 		return nil
 	}
-	l := &look{began: c.now(), done: make(chan struct{}), set: *st.Committed, inUse: st.Committed.ID}
-	if l.reports, l.err = c.seal.Refill(ctx, st, c.keepers.all()); l.err != nil {
+	l := &healthCheck{startedAt: c.now(), done: make(chan struct{}), shareSet: *st.Committed, shareSetInUse: st.Committed.ID}
+	if l.reports, l.err = c.seal.Refill(ctx, st, c.keepers.sealKeepers()); l.err != nil {
 		return l.err
 	}
-	c.keepers.publish(l)
-	c.keepers.watch(l)
+	c.keepers.recordCheck(l)
+	c.keepers.setLastRefillCheck(l)
 	for _, r := range l.reports {
 		if r.Refilled {
 			c.log.Info("a Keeper was given its share again", "keeper", r.Name)
@@ -92,8 +92,8 @@ func (c *Custody) refill() error {
 	return nil
 }
 
-// leaderLacks reports whether the leader does not have the root key of the share set.
-func (c *Custody) leaderLacks(set [16]byte) bool {
-	leader, known := c.cfg.Members.Leader()
+// isLeaderMissingKey reports whether the leader does not have the root key of the share set.
+func (c *Manager) isLeaderMissingKey(set [16]byte) bool {
+	leader, known := c.cfg.Members.LeaderKeyStatus()
 	return known && leader.ShareSet != hex.EncodeToString(set[:])
 }

@@ -11,12 +11,12 @@ import (
 )
 
 // setMembers changes the members of the cluster. index is the commit index.
-func (w *world) setMembers(index uint64, ids ...string) {
-	w.roster.Store(&keeper.Roster{IDs: ids, Incarnation: 1, Index: index})
+func (w *fixture) setMembers(index uint64, ids ...string) {
+	w.roster.Store(&keeper.MemberList{IDs: ids, Incarnation: 1, Index: index})
 }
 
 // awaitMembers waits until the Keeper has these members.
-func (p *peer) awaitMembers(k *memory, ids ...string) {
+func (p *testPeer) awaitMembers(k *fakeKeeper, ids ...string) {
 	p.t.Helper()
 	p.eventually(k.name+" knows the members", func() bool {
 		k.mu.Lock()
@@ -25,19 +25,19 @@ func (p *peer) awaitMembers(k *memory, ids ...string) {
 	})
 }
 
-func (m *memory) replaceSettle(instead func() (keeper.Roster, error)) {
+func (m *fakeKeeper) replaceSettle(instead func() (keeper.MemberList, error)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.onSettle = instead
 }
 
 // A Keeper that missed a change of the members learns it with a later check. It does not have to wait
-// for KeeperInterval, which is an hour here.
+// for KeeperRefillInterval, which is an hour here.
 func TestKeepersLearnMissedMembers(t *testing.T) {
 	t.Parallel()
 	t.Run("the Keeper was cut off", func(t *testing.T) {
 		t.Parallel()
-		p := opened(t)
+		p := newUnsealedPeer(t)
 		k := p.world.keepers[0]
 		k.down.Store(true)
 		p.world.setMembers(5, "nexus-1")
@@ -47,22 +47,22 @@ func TestKeepersLearnMissedMembers(t *testing.T) {
 	})
 	t.Run("the request was lost", func(t *testing.T) {
 		t.Parallel()
-		p := opened(t)
+		p := newUnsealedPeer(t)
 		k := p.world.keepers[0]
-		k.replaceSettle(func() (keeper.Roster, error) { return keeper.Roster{}, errDown })
+		k.replaceSettle(func() (keeper.MemberList, error) { return keeper.MemberList{}, errDown })
 		p.world.setMembers(5, "nexus-1")
 		p.awaitMembers(k, "nexus-1")
 	})
 	t.Run("the change was not committed yet", func(t *testing.T) {
 		t.Parallel()
-		p := opened(t)
+		p := newUnsealedPeer(t)
 		k, late := p.world.keepers[0], p.world.keepers[1]
 		// The second Keeper needs a second refill. So the first refill has ended when it knows the members.
-		late.replaceSettle(func() (keeper.Roster, error) { return keeper.Roster{}, errDown })
+		late.replaceSettle(func() (keeper.MemberList, error) { return keeper.MemberList{}, errDown })
 		p.world.setMembers(5, "nexus-1")
 		p.awaitMembers(late, "nexus-1")
 		var ignored atomic.Bool
-		k.replaceSettle(func() (keeper.Roster, error) { ignored.Store(true); return k.roster, nil })
+		k.replaceSettle(func() (keeper.MemberList, error) { ignored.Store(true); return k.roster, nil })
 		p.world.setMembers(5, "nexus-1", "nexus-2")
 		p.eventually("the Keeper has ignored the change", ignored.Load)
 		p.world.setMembers(6, "nexus-1", "nexus-2")
@@ -71,22 +71,22 @@ func TestKeepersLearnMissedMembers(t *testing.T) {
 }
 
 // A Keeper that keeps another roster, although it was told the members, is an alarm until it takes them.
-func TestAlarmForARosterThatStays(t *testing.T) {
+func TestPersistentRosterMismatchRaisesAlarm(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	k := p.world.keepers[0]
-	plant := func(r keeper.Roster) {
+	plant := func(r keeper.MemberList) {
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		k.roster = r
 	}
-	plant(keeper.Roster{IDs: []string{"nexus-1", "evil"}, Incarnation: 1, Index: 1 << 62})
+	plant(keeper.MemberList{IDs: []string{"nexus-1", "evil"}, Incarnation: 1, Index: 1 << 62})
 	p.world.setMembers(5, "nexus-1")
 	p.eventually("the alarm names the Keeper and the stranger", func() bool {
 		a := p.Alarms()
-		return len(a) == 1 && a[0].Kind == keymanager.AlarmRoster &&
+		return len(a) == 1 && a[0].Kind == keymanager.AlarmRosterMismatch &&
 			strings.Contains(a[0].Detail, k.name) && strings.Contains(a[0].Detail, "evil")
 	})
-	plant(keeper.Roster{})
+	plant(keeper.MemberList{})
 	p.eventually("the alarm is over", func() bool { return len(p.Alarms()) == 0 })
 }

@@ -15,12 +15,12 @@ import (
 
 // Rekey replaces the root key of the cluster. The peer that gets the request does it. It needs its
 // keys, the Keepers and the log, but it need not be the leader.
-func (c *Custody) Rekey(ctx context.Context, r types.RekeyRequest) error {
+func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 	id, err := types.ParseID(r.ID)
 	if err != nil {
 		return err
 	}
-	keepers, err := c.keepersNamed(r.Keepers)
+	keepers, err := c.keepersByName(r.Keepers)
 	if err != nil {
 		return err
 	}
@@ -32,58 +32,58 @@ func (c *Custody) Rekey(ctx context.Context, r types.RekeyRequest) error {
 	}
 	st, err := c.ledger().State(ctx)
 	if err != nil {
-		return replica.Unavailable(err)
+		return replica.WrapUnavailable(err)
 	}
 	// This is a repeated request. Do not check the peers again, because one of them may have left
 	// since.
-	again := seal.Rekeyed(st, id)
+	again := seal.IsRekeyCommitted(st, id)
 	switch {
 	case st.Sealed:
 		return rekeyError(seal.ErrOperatorSealed)
 	case st.Committed == nil:
-		return rekeyError(seal.ErrNotInitialised)
+		return rekeyError(seal.ErrNotInitialized)
 	case !again:
-		if err := c.allKnow(keepers, r.Force); err != nil {
+		if err := c.checkPeersKnowKeepers(keepers, r.Force); err != nil {
 			return err
 		}
 	}
-	err = c.seal.Rekey(ctx, c.ledger(), seal.Rekeying{ID: id, Incarnation: c.cfg.Incarnation(),
-		Split: seal.Split{Keepers: keepers, Shares: r.Shares, Threshold: r.Threshold, AllowSingleShare: r.AllowSingleShare}})
+	err = c.seal.Rekey(ctx, c.ledger(), seal.RekeyOptions{ID: id, Incarnation: c.cfg.Incarnation(),
+		SplitOptions: seal.SplitOptions{Keepers: keepers, Shares: r.Shares, Threshold: r.Threshold, AllowSingleShare: r.AllowSingleShare}})
 	if err != nil {
 		return rekeyError(err)
 	}
 	// The rekey is committed now, even if this peer cannot finish its own part yet.
-	if err := c.open(ctx); err != nil {
+	if err := c.startServing(ctx); err != nil {
 		c.log.Warn("rekeyed, but this peer has not the new root key yet; it is tried again", "error", err)
 	}
 	if again {
-		if _, err := c.seal.Refill(ctx, replica.SealState(c.replica.View()), c.keepers.all()); err != nil {
+		if _, err := c.seal.Refill(ctx, replica.SealState(c.replica.View()), c.keepers.sealKeepers()); err != nil {
 			c.log.Info("the Keepers were not refilled after a rekey; the next round does it", "reason", err)
 		}
 	}
-	c.Wake()
+	c.TriggerUnseal()
 	return nil
 }
 
 // CancelRekey abandons a pending share set.
-func (c *Custody) CancelRekey(ctx context.Context) (answer types.CancelAnswer, err error) {
-	set, err := seal.Cancel(ctx, c.ledger())
+func (c *Manager) CancelRekey(ctx context.Context) (answer types.CancelRekeyResponse, err error) {
+	set, err := seal.CancelPendingShareSet(ctx, c.ledger())
 	switch {
 	case errors.Is(err, seal.ErrSuperseded):
 		return answer, &secret.Error{Code: secret.CodeConflict, Subject: "share set", Reason: "share_set_moved", Cause: err,
 			Message: "it was committed, or another one begun, in this moment; see 'spikectl key status'"}
 	case err != nil:
-		return answer, replica.Unavailable(err)
+		return answer, replica.WrapUnavailable(err)
 	case set != [16]byte{}:
 		answer.ShareSet = hex.EncodeToString(set[:])
 	}
 	return answer, nil
 }
 
-// keepersNamed returns the Keepers with these names, in this order. Without names it returns all
+// keepersByName returns the Keepers with these names, in this order. Without names it returns all
 // Keepers.
-func (c *Custody) keepersNamed(names []string) ([]seal.Keeper, error) {
-	known := c.keepers.all()
+func (c *Manager) keepersByName(names []string) ([]seal.Keeper, error) {
+	known := c.keepers.sealKeepers()
 	if len(names) == 0 {
 		return known, nil
 	}
@@ -91,21 +91,21 @@ func (c *Custody) keepersNamed(names []string) ([]seal.Keeper, error) {
 	for _, name := range names {
 		at := slices.IndexFunc(known, func(k seal.Keeper) bool { return k.Name() == name })
 		if at < 0 {
-			return nil, secret.Invalid("keepers", fmt.Sprintf("%s knows no Keeper %q; put it into --keepers of every peer, restart them one by one, and ask again", c.cfg.ID, name))
+			return nil, secret.Invalid("keepers", fmt.Sprintf("%s knows no Keeper %q; put it into --keepers of every peer, restart them one by one, and ask again", c.cfg.PeerID, name))
 		}
 		list = append(list, known[at])
 	}
 	return list, nil
 }
 
-// allKnow returns an error if a peer does not know one of the Keepers. After the rekey that peer
+// checkPeersKnowKeepers returns an error if a peer does not know one of the Keepers. After the rekey that peer
 // could not unseal.
-func (c *Custody) allKnow(keepers []seal.Keeper, force bool) error {
+func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error {
 	conflict := func(reason, message string) error {
 		return &secret.Error{Code: secret.CodeConflict, Subject: "keepers", Message: message, Reason: reason}
 	}
-	for _, p := range c.cfg.Members.Holders() {
-		if p.Silent || p.Forms {
+	for _, p := range c.cfg.Members.KeyStatuses() {
+		if p.IsUnreachable || p.IsForming {
 			if !force {
 				return conflict("peer_unreachable", p.ID+" does not say which Keepers it knows; start it; or, if it is permanently lost, remove it, or say --force")
 			}
@@ -128,14 +128,14 @@ func rekeyError(err error) error {
 	switch {
 	case errors.As(err, &placement):
 		return conflict("keepers_missing", placement.Error())
-	case errors.Is(err, seal.ErrShareSet):
+	case errors.Is(err, seal.ErrInvalidShareSet):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares, threshold and keepers", Message: err.Error(), Cause: err}
 	case errors.Is(err, seal.ErrOperatorSealed):
 		return conflict("sealed_by_operator", "an operator sealed the cluster, or restored it just now; nothing was changed: unseal it if it is sealed, and ask again")
 	case errors.Is(err, seal.ErrSuperseded):
 		return conflict("superseded", "this rekey was cancelled, or another one came first; see 'spikectl key status'")
-	case errors.Is(err, seal.ErrGivenUp):
+	case errors.Is(err, seal.ErrRekeyRolledBack):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: err.Error(), Cause: err}
 	}
-	return replica.KeyringError(err)
+	return replica.TranslateKeyringError(err)
 }

@@ -24,83 +24,83 @@ import (
 // answer gets no notice, but no check counts on a silent member either.
 
 const (
-	callNotice = "custody.notice"
+	rpcRemovalNotice = "custody.notice"
 	// noticeTimeout bounds each wait that a notice adds to a removal.
 	noticeTimeout = time.Second
 	// removalTimeout bounds a removal after its notice.
 	removalTimeout = 10 * time.Second
-	// noticeLife is the time after which a notice expires, because its sender may have crashed.
-	noticeLife = 2 * removalTimeout
+	// noticeTTL is the time after which a notice expires, because its sender may have crashed.
+	noticeTTL = 2 * removalTimeout
 )
 
-// Remove calls remove, which takes the member id out of the cluster. It refuses if the cluster could
+// RemoveMemberSafely calls remove, which takes the member id out of the cluster. It refuses if the cluster could
 // not be unsealed again without the keys of that member.
-func (c *Custody) Remove(ctx context.Context, id string, remove func(context.Context) error) error {
+func (c *Manager) RemoveMemberSafely(ctx context.Context, id string, remove func(context.Context) error) error {
 	st, err := c.ledger().State(ctx)
 	if err != nil {
-		return replica.Unavailable(err)
+		return replica.WrapUnavailable(err)
 	}
-	if c.canDropAll(ctx, st) {
+	if c.canUnsealWithoutPeers(ctx, st) {
 		return remove(ctx)
 	}
 	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
 	removal := rand.Text()
-	c.sendNotice(id, notice{Removal: removal})
-	if err = c.mayDrop(ctx, st, func(member string) bool { return member == id }); err == nil {
+	c.sendRemovalNotice(id, removalNotice{RemovalID: removal})
+	if err = c.checkSafeToDropKeys(ctx, st, func(member string) bool { return member == id }); err == nil {
 		err = remove(ctx)
 	}
-	if err != nil && secret.CodeOf(err) != secret.CodeUnknown {
-		c.sendNotice(id, notice{Removal: removal, Withdrawn: true})
+	if err != nil && secret.CodeOf(err) != secret.CodeOutcomeUnknown {
+		c.sendRemovalNotice(id, removalNotice{RemovalID: removal, Withdrawn: true})
 	}
 	return err
 }
 
-// canDropAll reports whether this peer can tell at once that the cluster needs the keys of no peer.
-func (c *Custody) canDropAll(ctx context.Context, st seal.State) bool {
+// canUnsealWithoutPeers reports whether this peer can tell at once that the cluster needs the keys of no peer.
+func (c *Manager) canUnsealWithoutPeers(ctx context.Context, st seal.State) bool {
 	if st.Committed == nil || st.RecoveryWritten || st.Sealed {
 		return true
 	}
 	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
 	defer cancel()
-	proven, _ := c.proveHere(ctx, st.Committed.ID)
+	proven, _ := c.handleProve(ctx, st.Committed.ID)
 	return proven.Good >= st.Committed.Threshold
 }
 
-// notice tells a member that it is about to be removed.
-type notice struct {
-	Removal   string `json:"removal"`             // random id of the removal
+// removalNotice tells a member that it is about to be removed.
+type removalNotice struct {
+	RemovalID string `json:"removal"`             // random id of the removal
 	Withdrawn bool   `json:"withdrawn,omitempty"` // the removal was refused
 }
 
-// sendNotice ignores errors, because a dead member must be removable.
-func (c *Custody) sendNotice(id string, n notice) {
-	ctx, cancel := context.WithTimeout(c.life, noticeTimeout)
+// sendRemovalNotice ignores errors, because a dead member must be removable.
+func (c *Manager) sendRemovalNotice(id string, n removalNotice) {
+	ctx, cancel := context.WithTimeout(c.ctx, noticeTimeout)
 	defer cancel()
-	_, _ = rpc.Ask[notice, struct{}](ctx, c.cfg.Link, id, callNotice, n)
+	_, _ = rpc.Call[removalNotice, struct{}](ctx, c.cfg.Transport, id, rpcRemovalNotice, n)
 }
 
-// notices holds the notices that this peer has received. It is safe for concurrent use.
-type notices struct {
+// removalNotices holds the notices that this peer has received. It is safe for concurrent use.
+type removalNotices struct {
 	now func() time.Time
 
 	mu     sync.Mutex           // guards expiry
 	expiry map[string]time.Time // end of each notice, by the id of its removal
 }
 
-func (ns *notices) receive(_ context.Context, n notice) (done struct{}, err error) {
+func (ns *removalNotices) handleNotice(_ context.Context, n removalNotice) (done struct{}, err error) {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	if n.Withdrawn {
-		delete(ns.expiry, n.Removal)
+		delete(ns.expiry, n.RemovalID)
 	} else {
-		ns.expiry[n.Removal] = ns.now().Add(noticeLife)
+		ns.expiry[n.RemovalID] = ns.now().Add(noticeTTL)
 	}
 	return done, nil
 }
 
 // hasAny reports whether a notice is in force.
-func (ns *notices) hasAny() bool {
+func (ns *removalNotices) hasAny() bool {
 	ns.mu.Lock()
 	defer ns.mu.Unlock()
 	maps.DeleteFunc(ns.expiry, func(_ string, end time.Time) bool { return ns.now().After(end) })

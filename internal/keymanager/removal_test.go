@@ -13,26 +13,26 @@ import (
 // Only two peers have the root key. While one of them is being removed, the other one has to stay.
 func TestTwoRemovalsAtOnce(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
-	keys, err := p.Keys(ctx)
+	p := newUnsealedPeer(t)
+	keys, err := p.KeyStatus(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.setMembers(keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: keys.ShareSet.ID})
+	p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: keys.ShareSet.ID})
 	for _, k := range p.world.keepers {
 		k.down.Store(true)
 	}
 	second := func(when string, allowed bool) {
 		t.Helper()
 		removed := false
-		err := p.Remove(ctx, "nexus-2", func(context.Context) error { removed = true; return nil })
-		if removed != allowed || !allowed && reason(err) != "last_keys" {
+		err := p.RemoveMemberSafely(ctx, "nexus-2", func(context.Context) error { removed = true; return nil })
+		if removed != allowed || !allowed && errorReason(err) != "last_keys" {
 			t.Errorf("%s: removed %t, %v", when, removed, err)
 		}
 	}
 	first := func(outcome error) {
 		t.Helper()
-		err := p.Remove(ctx, "nexus-1", func(context.Context) error {
+		err := p.RemoveMemberSafely(ctx, "nexus-1", func(context.Context) error {
 			second("during the first removal", false)
 			return outcome
 		})
@@ -42,7 +42,7 @@ func TestTwoRemovalsAtOnce(t *testing.T) {
 	}
 	first(secret.Errorf(secret.CodeConflict, "refused"))
 	second("after the first removal was refused", true)
-	first(secret.Errorf(secret.CodeUnknown, "no answer"))
+	first(secret.Errorf(secret.CodeOutcomeUnknown, "no answer"))
 	second("while the first removal may still happen", false)
 	p.world.ahead.Add(int64(time.Minute))
 	second("long after the first removal was lost", true)

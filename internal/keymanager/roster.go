@@ -12,27 +12,27 @@ import (
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
-// AlarmRoster is on while a Keeper keeps another roster than the members of the cluster.
-const AlarmRoster = "keeper-roster"
+// AlarmRosterMismatch is on while a Keeper keeps another roster than the members of the cluster.
+const AlarmRosterMismatch = "keeper-roster"
 
-// rosterChecks is the number of consecutive checks that must find the same difference before it is an
+// rosterMismatchThreshold is the number of consecutive checks that must find the same difference before it is an
 // alarm. The first check after a change of the members always finds one, and the refill after it ends that.
-const rosterChecks = 3
+const rosterMismatchThreshold = 3
 
-// rosterAlarm has the state of AlarmRoster.
+// rosterAlarm has the state of AlarmRosterMismatch.
 type rosterAlarm struct {
-	mu     sync.Mutex     // guards the fields below
-	checks map[string]int // number of consecutive checks that found a difference, by its description
-	detail string         // empty while the alarm is off
-	since  time.Time
+	mu             sync.Mutex     // guards the fields below
+	mismatchCounts map[string]int // number of consecutive checks that found a difference, by its description
+	detail         string         // empty while the alarm is off
+	since          time.Time
 }
 
 // compareRosters describes each share of the cluster whose roster differs from the members, at the
 // Keepers that answered the check l.
-func (c *Custody) compareRosters(l *look, cluster [16]byte) (differences []string) {
+func (c *Manager) compareRosters(l *healthCheck, cluster [16]byte) (differences []string) {
 	members := slices.Sorted(slices.Values(c.cfg.Members.Roster().IDs))
-	for i, in := range c.keepers.interviewAll(l) {
-		for _, held := range in.said.Slots {
+	for i, in := range c.keepers.fetchStatuses(l) {
+		for _, held := range in.status.Slots {
 			listed := slices.Sorted(slices.Values(held.Members))
 			if held.Cluster.ID == cluster && len(members) > 0 && !slices.Equal(listed, members) {
 				differences = append(differences, fmt.Sprintf("%s holds a share of set %x for %v, but the members are %v",
@@ -44,22 +44,22 @@ func (c *Custody) compareRosters(l *look, cluster [16]byte) (differences []strin
 	return differences
 }
 
-// noteRosters raises or clears the alarm after a check.
-func (c *Custody) noteRosters(differences []string) {
-	a := &c.rosters
+// updateRosterAlarm raises or clears the alarm after a check.
+func (c *Manager) updateRosterAlarm(differences []string) {
+	a := &c.rosterAlarm
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	checks := make(map[string]int, len(differences))
 	for _, d := range differences {
-		checks[d] = a.checks[d] + 1
+		checks[d] = a.mismatchCounts[d] + 1
 	}
-	a.checks = checks
-	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool { return checks[d] < rosterChecks })
+	a.mismatchCounts = checks
+	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool { return checks[d] < rosterMismatchThreshold })
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {
 		advice := "A Nexus identity that is no member may have written to the Keeper, whose log names it. Delete its " +
 			"SPIRE entry, restart one such Keeper at a time while a peer is unsealed, and run 'spikectl key rekey'"
-		if rehearsal.Is(c.cfg.Incarnation()) {
+		if rehearsal.IsIncarnation(c.cfg.Incarnation()) {
 			advice = "This rehearsal may be using the Keepers of production. Leave those alone, and give it its own"
 		}
 		a.detail = strings.Join(lasting, "; ") + ". " + advice
@@ -67,19 +67,19 @@ func (c *Custody) noteRosters(differences []string) {
 	switch {
 	case was == "" && a.detail != "":
 		a.since = c.now()
-		c.log.Warn("alarm", "kind", AlarmRoster, "detail", a.detail)
+		c.log.Warn("alarm", "kind", AlarmRosterMismatch, "detail", a.detail)
 	case was != "" && a.detail == "":
-		c.log.Info("the alarm is over", "kind", AlarmRoster)
+		c.log.Info("the alarm is over", "kind", AlarmRosterMismatch)
 	}
 }
 
 // Alarms returns the alarms of this peer, from memory.
-func (c *Custody) Alarms() []types.Alarm {
-	a := &c.rosters
+func (c *Manager) Alarms() []types.Alarm {
+	a := &c.rosterAlarm
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.detail == "" {
 		return nil
 	}
-	return []types.Alarm{{Kind: AlarmRoster, Detail: a.detail, Since: a.since}}
+	return []types.Alarm{{Kind: AlarmRosterMismatch, Detail: a.detail, Since: a.since}}
 }

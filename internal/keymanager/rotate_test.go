@@ -21,7 +21,7 @@ import (
 // brings such a record back. The key must stay until that record is encrypted again.
 func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	token := fsm.Token{1}
 	body, err := replica.Keys{Seal: p.seal}.Encrypt(replica.KindPolicy, token, 0, []byte("policy"))
 	if err != nil {
@@ -37,7 +37,7 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	}
 	p.eventually("the previous key is archived", func() bool {
 		epochs, _ := p.seal.Epochs(replica.SealState(p.world.log.machine.View()))
-		return slices.ContainsFunc(epochs, func(e seal.EpochInfo) bool { return e.Status == seal.Archived })
+		return slices.ContainsFunc(epochs, func(e seal.EpochInfo) bool { return e.Status == seal.EpochArchived })
 	})
 
 	p.stop()
@@ -53,7 +53,7 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 // the members were asked.
 func TestRotationDoesNotOutrunARekey(t *testing.T) {
 	t.Parallel()
-	p := opened(t)
+	p := newUnsealedPeer(t)
 	rekey := func() {
 		if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 			t.Error(err)
@@ -67,19 +67,19 @@ func TestRotationDoesNotOutrunARekey(t *testing.T) {
 
 // A member that misses one report may still serve with the previous root key. The rotation after a
 // rekey would seal it. A member that stays silent does not hold the rotation up.
-func TestRotationWaitsForASilentMember(t *testing.T) {
+func TestRotationWaitsForUnreachableMember(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := opened(t)
-		report := func(h keymanager.Holder, lasts time.Duration, wantRotated bool) {
+		p := newUnsealedPeer(t)
+		report := func(h keymanager.MemberKeyStatus, lasts time.Duration, wantRotated bool) {
 			t.Helper()
 			p.setMembers(h)
 			time.Sleep(lasts) // on the test's own clock
-			if rotated := !p.seal.Inherited(); rotated != wantRotated {
+			if rotated := !p.seal.HasInheritedKeys(); rotated != wantRotated {
 				t.Fatalf("after %s of %+v, rotated: %t", lasts, h, rotated)
 			}
 		}
-		silent, late := keymanager.Holder{ID: "nexus-2", Silent: true}, keymanager.Holder{ID: "nexus-2", Serves: true, ShareSet: "previous"}
+		silent, late := keymanager.MemberKeyStatus{ID: "nexus-2", IsUnreachable: true}, keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous"}
 		rekey := func() {
 			p.setMembers(silent)
 			if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
@@ -97,30 +97,30 @@ func TestRotationWaitsForASilentMember(t *testing.T) {
 }
 
 // apply applies a command that the state machine must accept.
-func (p *peer) apply(command *fsmpb.Command) {
+func (p *testPeer) apply(command *fsmpb.Command) {
 	p.t.Helper()
-	result, err := replica.New(p.world.log, p.world.log.machine, p.world.now).Command(ctx, command)
+	result, err := replica.New(p.world.log, p.world.log.machine, p.world.now).ProposeCommand(ctx, command)
 	if err != nil || result.Code != fsmpb.Code_OK {
 		p.t.Errorf("%T: %v, %v", command.Op, result, err)
 	}
 }
 
 // restore replaces all records by those of a previous view, as a restore into a running cluster does.
-func (p *peer) restore(previous *fsm.View) {
+func (p *testPeer) restore(previous *fsm.View) {
 	st := replica.SealState(p.world.log.machine.View())
-	id, basis := [16]byte{1}, replica.Basis(st.Generation)
+	id, basis := [16]byte{1}, replica.SealBasis(st.Generation)
 	begin := previous.BeginRestore(id, id)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_BeginRestore{BeginRestore: begin}})
 	for chunk := range previous.RestoreChunks(id, 1<<16) {
 		p.apply(&fsmpb.Command{Op: &fsmpb.Command_RestoreChunk{RestoreChunk: chunk}})
 	}
-	keyring, epochs, err := p.seal.Reinstate(st)
+	keyring, epochs, err := p.seal.ReactivateArchivedKeys(st)
 	if err != nil {
 		p.t.Error(err)
 	}
 	replaces := sha256.Sum256(st.Keyring)
 	p.apply(&fsmpb.Command{Basis: basis, Op: &fsmpb.Command_CommitRestore{CommitRestore: &fsmpb.CommitRestore{
 		Id: id[:], DataHash: begin.DataHash,
-		Keyring: &fsmpb.ReplaceKeyring{Committed: st.Committed.ID[:], Replaces: replaces[:], Keyring: keyring, Epochs: replica.Epochs(epochs)},
+		Keyring: &fsmpb.ReplaceKeyring{Committed: st.Committed.ID[:], Replaces: replaces[:], Keyring: keyring, Epochs: replica.EpochsToProto(epochs)},
 	}}})
 }

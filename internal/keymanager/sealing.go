@@ -21,44 +21,44 @@ import (
 // before it asks the Keepers. The seal of one peer is a file in its data directory. It holds until
 // an operator removes it, so that a crash does not unseal the peer.
 
-// markName is the file that marks a sealed peer.
-const markName = "sealed-by-operator"
+// sealMarkerFile is the file that marks a sealed peer.
+const sealMarkerFile = "sealed-by-operator"
 
-const callSeal = "custody.seal"
+const rpcSeal = "custody.seal"
 
-// sealCall asks a peer to seal or unseal itself.
-type sealCall struct {
-	On    bool `json:"on"`
-	Force bool `json:"force,omitempty"` // seal even if this destroys the last copy of the keys
+// sealRequest asks a peer to seal or unseal itself.
+type sealRequest struct {
+	Sealed bool `json:"on"`
+	Force  bool `json:"force,omitempty"` // seal even if this destroys the last copy of the keys
 }
 
-// PeerSealed returns an error if an operator sealed this peer.
-func (c *Custody) PeerSealed() error {
+// CheckPeerNotSealed returns an error if an operator sealed this peer.
+func (c *Manager) CheckPeerNotSealed() error {
 	if c.peerSealed.Load() {
-		return c.errPeerSealed()
+		return c.peerSealedError()
 	}
 	return nil
 }
 
-// errPeerSealed returns the error that explains why a sealed peer has no keys, with the command
+// peerSealedError returns the error that explains why a sealed peer has no keys, with the command
 // that unseals it.
-func (c *Custody) errPeerSealed() error {
-	return fmt.Errorf("an operator sealed this peer; 'spikectl operator unseal --peer %s' lets it have its keys", c.cfg.ID)
+func (c *Manager) peerSealedError() error {
+	return fmt.Errorf("an operator sealed this peer; 'spikectl operator unseal --peer %s' lets it have its keys", c.cfg.PeerID)
 }
 
 // SetSealed seals or unseals the cluster, or one peer. It does nothing if that is already so.
 // Before it seals the cluster, it checks that the cluster can be unsealed again. The log refuses
 // the seal if another share set was committed after that check.
-func (c *Custody) SetSealed(ctx context.Context, sealed bool, q types.SealRequest) error {
+func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealRequest) error {
 	if q.Peer != "" {
-		return rpc.Order(ctx, c.cfg.Link, q.Peer, callSeal, sealCall{On: sealed, Force: q.Force},
+		return rpc.CallNoResult(ctx, c.cfg.Transport, q.Peer, rpcSeal, sealRequest{Sealed: sealed, Force: q.Force},
 			"nothing was changed there, as far as can be known; stop the process to be sure that it has no keys")
 	}
 	for {
 		st, err := c.ledger().State(ctx)
 		switch {
 		case err != nil:
-			return replica.Unavailable(err)
+			return replica.WrapUnavailable(err)
 		case st.Committed == nil:
 			return &secret.Error{Code: secret.CodeConflict, Message: "the cluster was never initialised: it has no keys to seal", Reason: "not_initialised"}
 		case st.Sealed == sealed:
@@ -70,16 +70,16 @@ func (c *Custody) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 		}
 		set := &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: st.Generation}
 		if sealed && !q.Force {
-			if err := c.mayDrop(ctx, st, func(string) bool { return true }); err != nil {
+			if err := c.checkSafeToDropKeys(ctx, st, func(string) bool { return true }); err != nil {
 				return err
 			}
 			set.Committed = st.Committed.ID[:]
 		}
 		failpoint.Hit(before)
-		result, err := c.replica.Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: set}})
+		result, err := c.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: set}})
 		switch {
 		case err != nil:
-			return replica.Unavailable(err)
+			return replica.WrapUnavailable(err)
 		case result.Code == fsmpb.Code_OK:
 			failpoint.Hit(after)
 			c.log.Info("an operator changed the seal of the cluster", "sealed", sealed)
@@ -91,53 +91,53 @@ func (c *Custody) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 	}
 }
 
-// sealHere seals or unseals this peer alone. When it returns, no new request is served with keys,
+// handleSeal seals or unseals this peer alone. When it returns, no new request is served with keys,
 // even after a restart.
 //
 // If the last two peers are sealed at the same time, each one sees that the other leaves.
-func (c *Custody) sealHere(ctx context.Context, call sealCall) (done struct{}, err error) {
-	c.marking.Lock()
-	defer c.marking.Unlock()
-	on := call.On
+func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct{}, err error) {
+	c.peerSealMu.Lock()
+	defer c.peerSealMu.Unlock()
+	on := call.Sealed
 	if on == c.peerSealed.Load() {
 		return done, nil
 	}
 	if on && !call.Force {
-		c.leaving.Add(1)
-		defer c.leaving.Add(-1)
+		c.leavingCount.Add(1)
+		defer c.leavingCount.Add(-1)
 		st, err := c.ledger().State(ctx)
 		if err != nil { // the peer may be cut off, so use the state that it has
 			st = replica.SealState(c.replica.View())
 		}
-		if err := c.mayDrop(ctx, st, func(id string) bool { return id == c.cfg.ID }); err != nil {
+		if err := c.checkSafeToDropKeys(ctx, st, func(id string) bool { return id == c.cfg.PeerID }); err != nil {
 			return done, err
 		}
 	}
-	if err := mark(filepath.Join(c.cfg.Dir, markName), on); err != nil {
+	if err := setMarkerFile(filepath.Join(c.cfg.DataDir, sealMarkerFile), on); err != nil {
 		c.log.Error("the mark of a sealed peer could not be changed", "error", err)
 		return done, secret.Errorf(secret.CodeUnavailable, "the peer's disk did not take the mark that it is sealed, or is not any more; look at its log")
 	}
 	c.peerSealed.Store(on)
 	if on {
-		c.drop()
+		c.dropKeys()
 	}
 	c.log.Info("an operator changed the seal of this peer", "sealed", on)
-	c.Wake()
+	c.TriggerUnseal()
 	return done, nil
 }
 
-// mark durably creates or removes an empty file.
-func mark(name string, there bool) error {
+// setMarkerFile durably creates or removes an empty file.
+func setMarkerFile(name string, there bool) error {
 	if there {
 		return durable.Replace(name, nil)
 	}
 	return durable.Remove(name)
 }
 
-// findMark checks at the start whether this peer was sealed. An unreadable mark is an error, so the
+// loadSealMarker checks at the start whether this peer was sealed. An unreadable mark is an error, so the
 // peer does not start.
-func (c *Custody) findMark() error {
-	switch _, err := os.Lstat(filepath.Join(c.cfg.Dir, markName)); {
+func (c *Manager) loadSealMarker() error {
+	switch _, err := os.Lstat(filepath.Join(c.cfg.DataDir, sealMarkerFile)); {
 	case err == nil:
 		c.peerSealed.Store(true)
 	case !errors.Is(err, os.ErrNotExist):

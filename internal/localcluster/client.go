@@ -20,7 +20,7 @@ func NewClient(ctx context.Context, socket string, addresses []string, with ...f
 	if err != nil {
 		return nil, nil, err
 	}
-	config := client.Config{Addresses: addresses, Attempt: 5 * time.Second, TLS: source.Client(isPeer)}
+	config := client.Config{Addresses: addresses, AttemptTimeout: 5 * time.Second, TLS: source.Client(authorizePeer)}
 	for _, change := range with {
 		change(&config)
 	}
@@ -32,7 +32,7 @@ func NewClient(ctx context.Context, socket string, addresses []string, with ...f
 	return cl, func() { cl.Close(); source.Close() }, nil
 }
 
-func isPeer(id spiffeid.ID) error {
+func authorizePeer(id spiffeid.ID) error {
 	if id.TrustDomain().Name() != TrustDomain || !strings.HasPrefix(id.Path(), "/spike/nexus/") {
 		return errors.New("it is not a peer of this cluster")
 	}

@@ -32,9 +32,9 @@ const TrustDomain = "spike.ist"
 
 // Options are the locations of the cluster and its programs, and the settings of its authority.
 type Options struct {
-	Dir      string // directory for logs and data, used by this cluster only
-	Sockets  string // directory for the sockets that serve identities; see devca.Options.Dir
-	Binaries string // directory with the programs nexus and keeper
+	Dir       string // directory for logs and data, used by this cluster only
+	SocketDir string // directory for the sockets that serve identities; see devca.Options.Dir
+	BinDir    string // directory with the programs nexus and keeper
 	// File that keeps the authority's key; "" for a new authority at each start.
 	CAFile string
 	TTL    time.Duration // lifetime of SVIDs; 0 selects devca.DefaultTTL
@@ -62,7 +62,7 @@ func Open(ctx context.Context, o Options) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	authority, err := devca.Serve(context.WithoutCancel(ctx), devca.Options{Dir: o.Sockets, TrustDomain: TrustDomain,
+	authority, err := devca.Serve(context.WithoutCancel(ctx), devca.Options{Dir: o.SocketDir, TrustDomain: TrustDomain,
 		TTL: o.TTL, CAFile: o.CAFile, Logger: slog.New(slog.NewTextHandler(log, nil))})
 	if err != nil {
 		log.Close()
@@ -84,13 +84,13 @@ func PeerName(i int) string { return fmt.Sprintf("nexus-%d", i+1) }
 // KeeperName returns the name of a Keeper. i begins with 0.
 func KeeperName(i int) string { return fmt.Sprintf("keeper-%d", i+1) }
 
-// Plan creates the processes, but does not start them. The Keepers listen at the given addresses,
+// CreateProcesses creates the processes, but does not start them. The Keepers listen at the given addresses,
 // and the peers use these Keepers. Before Start, the caller may change the fields of each process.
-func (c *Cluster) Plan(keepers []string, peers []Peer) error {
+func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
 	var urls []string
 	for i, address := range keepers {
 		name := KeeperName(i)
-		child, err := c.child("keeper", name, address, "--id", name, "--listen", address, "--trust-domain", TrustDomain, "--socket")
+		child, err := c.newServerProcess("keeper", name, address, "--id", name, "--listen", address, "--trust-domain", TrustDomain, "--socket")
 		if err != nil {
 			return err
 		}
@@ -99,7 +99,7 @@ func (c *Cluster) Plan(keepers []string, peers []Peer) error {
 	}
 	for i, p := range peers {
 		name := PeerName(i)
-		child, err := c.child("nexus", name, p.API, "--id", name, "--data-dir", p.DataDir, "--listen", p.API, "--metrics-listen", p.Metrics,
+		child, err := c.newServerProcess("nexus", name, p.API, "--id", name, "--data-dir", p.DataDir, "--listen", p.API, "--metrics-listen", p.Metrics,
 			"--keepers", strings.Join(urls, ","), "--trust-root", TrustDomain, "--endpoint-socket")
 		if err != nil {
 			return err
@@ -110,13 +110,13 @@ func (c *Cluster) Plan(keepers []string, peers []Peer) error {
 	return nil
 }
 
-// child creates a process. args must end with the flag that takes the name of the socket.
-func (c *Cluster) child(program, name, address string, args ...string) (*process.Child, error) {
+// newServerProcess creates a process. args must end with the flag that takes the name of the socket.
+func (c *Cluster) newServerProcess(program, name, address string, args ...string) (*process.Child, error) {
 	socket, err := c.Authority.Add("/spike/" + program + "/" + name)
 	if err != nil {
 		return nil, err
 	}
-	return c.NewChild(filepath.Join(c.options.Binaries, program), name, address, append(args, socket)...), nil
+	return c.NewChild(filepath.Join(c.options.BinDir, program), name, address, append(args, socket)...), nil
 }
 
 // NewChild creates a process that logs into the cluster's directory, and ends with the cluster.

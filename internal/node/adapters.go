@@ -20,31 +20,31 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// machine adapts the state machine to the interface of the cluster.
-type machine struct{ *fsm.Machine }
+// stateMachineAdapter adapts the state machine to the interface of the cluster.
+type stateMachineAdapter struct{ *fsm.Machine }
 
-func (m machine) Snapshot() (cluster.Snapshot, error) { return viewSnapshot{m.View()}, nil }
+func (m stateMachineAdapter) Snapshot() (cluster.Snapshot, error) { return viewSnapshot{m.View()}, nil }
 
 type viewSnapshot struct{ view *fsm.View }
 
 func (s viewSnapshot) Write(w io.Writer) error { return s.view.WriteSnapshot(w) }
 
-// security authenticates the connections between peers. The id of a peer is the last segment of
+// peerTLS authenticates the connections between peers. The id of a peer is the last segment of
 // its SPIFFE id, /spike/nexus/<id>.
-type security struct {
+type peerTLS struct {
 	source  *identity.Source
 	domains []string
 }
 
 // openIdentity waits for the identity of the peer that cfg describes.
-func openIdentity(ctx context.Context, cfg Config, impatient bool, timeout time.Duration, log *slog.Logger) (s security, err error) {
-	domains, err := cfg.Domains()
+func openIdentity(ctx context.Context, cfg Config, failFast bool, timeout time.Duration, log *slog.Logger) (s peerTLS, err error) {
+	domains, err := cfg.TrustDomains()
 	if err != nil {
 		return s, err
 	}
 	s.domains = domains.Nexus
-	s.source, err = identity.Open(ctx, identity.Options{Socket: cfg.EndpointSocket, Timeout: timeout, Impatient: impatient, Logger: log, Own: func(id spiffeid.ID) bool {
-		name, err := s.name(id)
+	s.source, err = identity.Open(ctx, identity.Options{Socket: cfg.EndpointSocket, Timeout: timeout, FailFast: failFast, Logger: log, IsOwnID: func(id spiffeid.ID) bool {
+		name, err := s.peerName(id)
 		return err == nil && name == cfg.ID
 	}})
 	if err != nil {
@@ -53,16 +53,16 @@ func openIdentity(ctx context.Context, cfg Config, impatient bool, timeout time.
 	return s, err
 }
 
-func (s security) Server() *tls.Config {
-	return identity.TLS13(s.source.Server(func(id spiffeid.ID) error {
-		_, err := s.name(id)
+func (s peerTLS) ServerTLS() *tls.Config {
+	return identity.RequireTLS13(s.source.Server(func(id spiffeid.ID) error {
+		_, err := s.peerName(id)
 		return err
 	}))
 }
 
-func (s security) Client(want string) *tls.Config {
-	return identity.TLS13(s.source.Client(func(id spiffeid.ID) error {
-		name, err := s.name(id)
+func (s peerTLS) ClientTLS(want string) *tls.Config {
+	return identity.RequireTLS13(s.source.Client(func(id spiffeid.ID) error {
+		name, err := s.peerName(id)
 		if err == nil && name != want {
 			err = fmt.Errorf("this is the peer %q, not %q", name, want)
 		}
@@ -70,17 +70,17 @@ func (s security) Client(want string) *tls.Config {
 	}))
 }
 
-func (s security) Changed() <-chan struct{} { return s.source.Changed() }
+func (s peerTLS) Changed() <-chan struct{} { return s.source.Changed() }
 
-func (s security) Peer(state tls.ConnectionState) (string, error) {
+func (s peerTLS) PeerID(state tls.ConnectionState) (string, error) {
 	id, err := identity.PeerID(state)
 	if err != nil {
 		return "", err
 	}
-	return s.name(id)
+	return s.peerName(id)
 }
 
-func (s security) name(id spiffeid.ID) (string, error) {
+func (s peerTLS) peerName(id spiffeid.ID) (string, error) {
 	for _, d := range s.domains {
 		if id.TrustDomain().Name() == d {
 			if name, ok := strings.CutPrefix(id.Path(), "/spike/nexus/"); ok && name != "" && !strings.Contains(name, "/") {
@@ -91,26 +91,26 @@ func (s security) name(id spiffeid.ID) (string, error) {
 	return "", errors.New("it is not a Nexus peer, /spike/nexus/<id> of a configured trust domain")
 }
 
-// replicated is the cluster in the form that the services need: a log, and calls to other
+// clusterAdapter is the cluster in the form that the services need: a log, and calls to other
 // peers. Its errors have the codes of package secret.
-type replicated struct{ *cluster.Node }
+type clusterAdapter struct{ *cluster.Node }
 
-func (r replicated) Propose(ctx context.Context, command []byte) ([]byte, error) {
+func (r clusterAdapter) Propose(ctx context.Context, command []byte) ([]byte, error) {
 	result, err := r.Node.Propose(ctx, command)
-	return result.Data, logError(err)
+	return result.Data, translateClusterError(err)
 }
 
-func (r replicated) WaitRead(ctx context.Context) (uint64, error) {
+func (r clusterAdapter) WaitRead(ctx context.Context) (uint64, error) {
 	index, err := r.Node.WaitRead(ctx)
-	if err != nil && secret.CodeOf(logError(err)) == secret.CodeUnknown {
+	if err != nil && secret.CodeOf(translateClusterError(err)) == secret.CodeOutcomeUnknown {
 		err = fmt.Errorf("%w: %w", cluster.ErrNotReady, err) // a read has no unknown outcome
 	}
-	return index, logError(err)
+	return index, translateClusterError(err)
 }
 
-func (r replicated) Leads() bool { return r.Status().State == cluster.Leads }
+func (r clusterAdapter) IsLeader() bool { return r.Status().State == cluster.StateLeader }
 
-func (r replicated) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
+func (r clusterAdapter) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, uint64, error) {
 	list, through, err := r.Node.Entries(after, maxBytes)
 	if errors.Is(err, cluster.ErrCompacted) {
 		err = snapshot.ErrCompacted
@@ -122,27 +122,27 @@ func (r replicated) Entries(after uint64, maxBytes int) ([]snapshot.LogEntry, ui
 	return entries, through, err
 }
 
-func (r replicated) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
-	if to == rpc.Leader {
+func (r clusterAdapter) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
+	if to == rpc.ToLeader {
 		to = cluster.Leader
 	}
 	answer, err := r.Node.Call(ctx, to, kind, payload)
 	if errors.Is(err, cluster.ErrUnknownPeer) {
-		return nil, memberError(to, err)
+		return nil, translateMemberError(to, err)
 	}
-	return answer, logError(err)
+	return answer, translateClusterError(err)
 }
 
-func (r replicated) Handle(kind string, h func(context.Context, []byte) ([]byte, error)) {
+func (r clusterAdapter) Handle(kind string, h func(context.Context, []byte) ([]byte, error)) {
 	r.Node.Handle(kind, func(ctx context.Context, _ string, payload []byte) ([]byte, error) { return h(ctx, payload) })
 }
 
-func logError(err error) error {
+func translateClusterError(err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, cluster.ErrUnknownOutcome):
-		return &secret.Error{Code: secret.CodeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: err}
+		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: err}
 	case errors.Is(err, cluster.ErrTooLarge):
 		return &secret.Error{Code: secret.CodeTooLarge, Message: "the change is larger than the cluster's log takes", Cause: err}
 	case errors.Is(err, cluster.ErrOverloaded):

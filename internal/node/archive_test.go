@@ -17,18 +17,18 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-func archiveOf(t *testing.T, dir string) *snapshot.Archive {
+func openArchive(t *testing.T, dir string) *snapshot.Archive {
 	t.Helper()
-	a, err := backup.Open(ctx, "file://"+dir, t.TempDir())
+	a, err := backup.OpenArchive(ctx, "file://"+dir, t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
 	return a
 }
 
-// shipped waits until the archive has everything that any peer has applied, and returns an
+// waitShipped waits until the archive has everything that any peer has applied, and returns an
 // index that restores it. The peers may be further by then, because they write entries of their own.
-func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 {
+func waitShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 {
 	t.Helper()
 	want := uint64(0)
 	for i := range 3 {
@@ -58,15 +58,15 @@ func shipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive) uint64 {
 func TestRestoreFromArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
 	}})
-	a := archiveOf(t, dir)
-	super := c.Client(nodetest.Role("superuser"))
+	a := openArchive(t, dir)
+	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 30 {
 		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("first ", i))
 	}
-	shipped(t, c, a)
+	waitShipped(t, c, a)
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
 	for i := range 20 {
 		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("second ", i))
@@ -75,7 +75,7 @@ func TestRestoreFromArchive(t *testing.T) {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
-	shares := recovered(t, c)
+	shares := exportRecoveryShares(t, c)
 	nodetest.Eventually(t, "what is stored is under the new key, so that nothing changes any more", func() error {
 		keys, err := super.Keys(ctx)
 		if err != nil {
@@ -88,7 +88,7 @@ func TestRestoreFromArchive(t *testing.T) {
 		}
 		return nil
 	})
-	shipped(t, c, a)
+	waitShipped(t, c, a)
 	before := dataHash(t, c, 0)
 	for i := range 3 {
 		c.Stop(i)
@@ -101,24 +101,24 @@ func TestRestoreFromArchive(t *testing.T) {
 		c.StartKeeper(i)
 	}
 
-	restoring := node.Restoring{Reading: backup.Reading{Archive: a, Shares: shares[:1]},
-		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Who: "a test"}
+	restoring := node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: a, Shares: shares[:1]},
+		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test"}
 	if _, _, err := node.Restore(ctx, restoring); err == nil {
 		t.Fatal("restored with too few shares")
 	}
 	wrong := shares[1]
 	wrong.Share = bytes.Clone(wrong.Share)
 	wrong.Share[0] ^= 1
-	restoring.Shares = []types.RestoreRequest{shares[0], wrong}
-	if _, _, err := node.Restore(ctx, restoring); reason(err) != "share_wrong" {
+	restoring.Shares = []types.SubmitShareRequest{shares[0], wrong}
+	if _, _, err := node.Restore(ctx, restoring); errorReason(err) != "share_wrong" {
 		t.Fatalf("a wrong share: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(c.DataDir(0), "raft")); !errors.Is(err, os.ErrNotExist) {
 		t.Fatal("something was installed")
 	}
 	restoring.Shares = shares[1:]
-	report, err := backup.Verify(ctx, restoring.Reading)
-	if err != nil || report.Secrets != 29 || report.Data != before {
+	report, err := backup.Verify(ctx, restoring.ReadOptions)
+	if err != nil || report.Secrets != 29 || report.DataHash != before {
 		t.Fatalf("%+v, %v", report, err)
 	}
 	forged := filepath.Join(dir, "v1", fmt.Sprintf("%x", report.Cluster), fmt.Sprintf("%020d", uint64(1<<63)))
@@ -126,7 +126,7 @@ func TestRestoreFromArchive(t *testing.T) {
 		t.Fatal(err)
 	}
 	restored, incarnation, err := node.Restore(ctx, restoring)
-	if err != nil || restored.Data != before || incarnation <= 1 || incarnation > 1<<32 {
+	if err != nil || restored.DataHash != before || incarnation <= 1 || incarnation > 1<<32 {
 		t.Fatalf("%+v, %d, %v", restored, incarnation, err)
 	}
 	c.Configure(0, func(cfg *node.Config) { cfg.Peers = "nexus-1=" + c.PeerAddress(0) })
@@ -135,12 +135,12 @@ func TestRestoreFromArchive(t *testing.T) {
 		c.Configure(i, func(cfg *node.Config) { cfg.Peers, cfg.Join = "", "nexus-1="+c.PeerAddress(0) })
 		c.Start(i)
 	}
-	first := c.Client(nodetest.Role("superuser"), 0)
-	keeper := c.Client(nodetest.Role("restore"), 0)
+	first := c.Client(nodetest.RolePath("superuser"), 0)
+	keeper := c.Client(nodetest.RolePath("restore"), 0)
 	for _, s := range shares[1:] {
 		nodetest.Eventually(t, "the share is taken", func() error {
 			_, err := keeper.Restore(ctx, s)
-			if r := reason(err); r == "share_given_already" || r == "not_sealed" {
+			if r := errorReason(err); r == "share_given_already" || r == "not_sealed" {
 				return nil
 			}
 			return err
@@ -151,9 +151,9 @@ func TestRestoreFromArchive(t *testing.T) {
 		nodetest.Eventually(t, id+" is added", func() error { return first.AddMember(ctx, id, c.PeerAddress(i)) })
 		nodetest.Eventually(t, id+" is promoted", func() error { return first.PromoteMember(ctx, id) })
 	}
-	c.Ready()
+	c.WaitReady()
 	for i := range 3 {
-		cl := c.Client(nodetest.Role("superuser"), i)
+		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for n := range 30 {
 			want := fmt.Sprint("first ", n)
 			if n < 20 {
@@ -169,7 +169,7 @@ func TestRestoreFromArchive(t *testing.T) {
 		}
 	}
 	put(t, first, "a/25", "anew")
-	shipped(t, c, a)
+	waitShipped(t, c, a)
 	list, err := a.List(ctx, [16]byte{})
 	if err != nil || snapshot.NewestIncarnation(list) != incarnation {
 		t.Errorf("the new cluster ships as incarnation %d, it is %d; %v", snapshot.NewestIncarnation(list), incarnation, err)
@@ -180,7 +180,7 @@ func TestRestoreFromArchive(t *testing.T) {
 // because it may hold credentials.
 func TestArchiveAddresses(t *testing.T) {
 	t.Parallel()
-	cfg := node.Default()
+	cfg := node.DefaultConfig()
 	cfg.Peers, cfg.Keepers = "nexus-1=127.0.0.1:8555", "keeper-1=https://127.0.0.1:8554"
 	for address, good := range map[string]bool{
 		"": true, "file:///srv/archive": true, "s3://bucket": true, "s3://bucket/production/eu?endpoint=https://s3.example.org&region=eu": true,

@@ -7,31 +7,31 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit/forward"
 )
 
-// raftLogReserve is the disk space that is kept free for the growth of the Raft log.
-const raftLogReserve = 128 << 20
+// raftLogReserveBytes is the disk space that is kept free for the growth of the Raft log.
+const raftLogReserveBytes = 128 << 20
 
 // openAudit opens the audit log, and starts its output for log collectors.
 func (n *Node) openAudit() (err error) {
-	n.audit, err = audit.Open(audit.Config{Dir: n.cfg.auditDir(), Peer: n.cfg.ID, FileBytes: n.cfg.AuditFileBytes,
-		Now: n.clock.Now, Reserve: n.auditReserve})
+	n.audit, err = audit.Open(audit.Config{Dir: n.cfg.auditDir(), Peer: n.cfg.ID, MaxFileBytes: n.cfg.AuditFileBytes,
+		Now: n.clock.Now, ReservedBytes: n.auditReserveBytes})
 	if err != nil || n.cfg.AuditOutput == "" {
 		return err
 	}
-	output, err := forward.Parse(n.cfg.AuditOutput)
+	output, err := forward.ParseOutput(n.cfg.AuditOutput)
 	if err != nil {
 		return err
 	}
 	tail, err := n.audit.Tail()
 	if err == nil {
-		n.output = forward.Start(tail, output, n.log)
+		n.auditForwarder = forward.Start(tail, output, n.log)
 	}
 	return err
 }
 
-// auditReserve returns the number of bytes that the audit log must leave free. Raft needs room for its
+// auditReserveBytes returns the number of bytes that the audit log must leave free. Raft needs room for its
 // log and for two more snapshots, but gets at most a quarter of a small disk. An audit log on a disk of
 // its own needs no reserve.
-func (n *Node) auditReserve() int64 {
+func (n *Node) auditReserveBytes() int64 {
 	if n.cfg.AuditReserveBytes > 0 {
 		return n.cfg.AuditReserveBytes
 	}
@@ -42,5 +42,5 @@ func (n *Node) auditReserve() int64 {
 		return 0
 	}
 	state, _ := n.machine.View().Size()
-	return min(raftLogReserve+2*int64(state), int64(fs.Blocks)*int64(fs.Bsize)/4)
+	return min(raftLogReserveBytes+2*int64(state), int64(fs.Blocks)*int64(fs.Bsize)/4)
 }

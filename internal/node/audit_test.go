@@ -51,9 +51,9 @@ func allRoutes(t *testing.T) (routes []string) {
 // minute, however many requests there are.
 func TestNoRouteFillsTheAuditLog(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	const stranger = "/workload/stranger"
-	transport := &http.Transport{TLSClientConfig: c.Source(stranger).Client(nodetest.Anyone)}
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	const noIdentity = "/workload/stranger"
+	transport := &http.Transport{TLSClientConfig: c.IdentitySource(noIdentity).Client(nodetest.AllowAnyID)}
 	defer transport.CloseIdleConnections()
 	call := func(method, route, body string) int {
 		request, _ := http.NewRequest(method, c.Address(0)+route, strings.NewReader(body))
@@ -87,18 +87,18 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 			}
 		}
 		if !decided && strings.HasPrefix(route, "/v1/") && !strings.Contains(route, "?") &&
-			route != types.WireMetadata {
+			route != types.SpikeRouteMetadata {
 			t.Errorf("no request to %s came as far as a decision: add a body that does", route)
 		}
 	}
 	c.Stop(0)
 	page, err := audit.Find(ctx, filepath.Join(c.DataDir(0), "audit"),
-		audit.Query{Caller: c.Source(stranger).ID().String()})
+		audit.Query{Caller: c.IdentitySource(noIdentity).ID().String()})
 	if err != nil {
 		t.Fatal(err)
 	}
 	// There is one series for each decision: allow, deny and refuse.
-	limit := 3 * (denials.Single + 2) * int(time.Since(began)/denials.Span+1)
+	limit := 3 * (denials.MaxIndividualRecords + 2) * int(time.Since(began)/denials.WindowDuration+1)
 	if len(page.Records) == 0 || len(page.Records) > limit {
 		t.Errorf("%d records, want at most %d", len(page.Records), limit)
 	}
@@ -112,20 +112,20 @@ func TestNoRouteFillsTheAuditLog(t *testing.T) {
 // A leader whose disk has only the reserve left hands over. It still starts, and stays a voter.
 func TestLeaderWithoutAuditLogHandsOver(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	c.Stop(0)
 	c.Configure(0, func(cfg *node.Config) { cfg.AuditReserveBytes = math.MaxInt64 })
 	c.Start(0)
 	nodetest.Eventually(t, "the peer has its keys, and reports its audit log", func() error {
 		short, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		_, _, err := c.Client(nodetest.Role("superuser"), 0).Get(short, "a", 0)
+		_, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(short, "a", 0)
 		if p := c.Node(1).Status(ctx).Peers[0]; p.Sealed || !p.AuditFailed {
 			return fmt.Errorf("%+v: %w", p, err)
 		}
 		return nil
 	})
-	super := c.Client(nodetest.Role("superuser"), 1, 2)
+	super := c.Client(nodetest.RolePath("superuser"), 1, 2)
 	nodetest.Eventually(t, "it is made the leader", func() error { return super.TransferLeadership(ctx, "nexus-1") })
 	nodetest.Eventually(t, "another peer leads", func() error {
 		if leader := c.Node(1).Status(ctx).Leader; leader == "" || leader == "nexus-1" {
@@ -140,11 +140,11 @@ func TestLeaderWithoutAuditLogHandsOver(t *testing.T) {
 func TestSearchAfterALostAuditLog(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.AuditArchiveEvery = "file://"+dir, time.Second
 	}})
-	super := c.Client(nodetest.Role("superuser"))
-	thief := c.Client(nodetest.Role("operator"))
+	super := c.Client(nodetest.RolePath("superuser"))
+	thief := c.Client(nodetest.RolePath("operator"))
 	put(t, super, "team/db", "x")
 	get(t, thief, "team/db")
 	if _, err := super.Purge(ctx, "team/db"); err != nil {
@@ -153,7 +153,7 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 	rotate(t, super, "audit-path")
 	count := c.Node(0).Status(ctx).Peers[0].AuditCount
 	nodetest.Eventually(t, "the records are archived and anchored", func() error {
-		list, err := archiveOf(t, dir).List(ctx, [16]byte{})
+		list, err := openArchive(t, dir).List(ctx, [16]byte{})
 		anchor, _ := audit.ParseAnchor(c.Node(0).Status(ctx).Peers[0].AuditAnchor)
 		for _, item := range list {
 			if item.Peer != "" && item.Last >= count && anchor.Count >= count {
@@ -168,11 +168,11 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 	}
 	for role, name := range map[string]string{"superuser": "team/db", "auditor": ""} {
 		c.Start(0)
-		c.Ready()
-		q := types.AuditSearchRequest{Identity: c.Source(nodetest.Role("operator")).ID().String(), Path: "team/"}
+		c.WaitReady()
+		q := types.AuditSearchRequest{Identity: c.IdentitySource(nodetest.RolePath("operator")).ID().String(), Path: "team/"}
 		var names, gaps []string
 		for more := true; more; more = q.Next != "" {
-			page, err := c.Client(nodetest.Role(role)).SearchAudit(ctx, q)
+			page, err := c.Client(nodetest.RolePath(role)).SearchAudit(ctx, q)
 			if err != nil {
 				t.Fatal(err)
 			}

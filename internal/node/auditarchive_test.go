@@ -21,10 +21,10 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// shippingAudit starts a cluster with small audit files and readable paths in them.
-func shippingAudit(t *testing.T, dir string) *nodetest.Cluster {
+// newAuditShippingCluster starts a cluster with small audit files and readable paths in them.
+func newAuditShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
-	return nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.ArchiveSnapshotEvery, cfg.AuditFileBytes, cfg.AuditClearPaths = "file://"+dir, 2*time.Second, 4<<10, true
 	}})
 }
@@ -35,7 +35,7 @@ const canary = "canary/of/a/path"
 func fillAudit(t *testing.T, c *nodetest.Cluster, peers ...int) {
 	t.Helper()
 	for _, i := range peers {
-		cl := c.Client(nodetest.Role("superuser"), i)
+		cl := c.Client(nodetest.RolePath("superuser"), i)
 		put(t, cl, canary, "x")
 		for range 60 {
 			get(t, cl, canary)
@@ -45,34 +45,34 @@ func fillAudit(t *testing.T, c *nodetest.Cluster, peers ...int) {
 
 func closedFiles(t *testing.T, c *nodetest.Cluster, i int) []string {
 	t.Helper()
-	list, err := audit.Closed(filepath.Join(c.DataDir(i), "audit"))
+	list, err := audit.ListClosedFiles(filepath.Join(c.DataDir(i), "audit"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return list
 }
 
-// objects returns the names of the objects with the audit log of peer i.
-func objects(t *testing.T, a *snapshot.Archive, i int) (names []string) {
+// archivedAuditNames returns the names of the objects with the audit log of peer i.
+func archivedAuditNames(t *testing.T, a *snapshot.Archive, i int) (names []string) {
 	t.Helper()
 	list, err := a.List(ctx, [16]byte{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, o := range list {
-		if o.Kind == snapshot.Audit && o.Peer == fmt.Sprintf("nexus-%d", i+1) {
+		if o.Kind == snapshot.KindAudit && o.Peer == fmt.Sprintf("nexus-%d", i+1) {
 			names = append(names, o.Name)
 		}
 	}
 	return names
 }
 
-// auditShipped waits until all closed files of these peers are in the archive, once each.
-func auditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, peers ...int) {
+// waitAuditShipped waits until all closed files of these peers are in the archive, once each.
+func waitAuditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, peers ...int) {
 	t.Helper()
 	for _, i := range peers {
 		nodetest.Eventually(t, fmt.Sprintf("the closed audit files of peer %d are in the archive", i+1), func() error {
-			if files, there := len(closedFiles(t, c, i)), len(objects(t, a, i)); there != files || files < 3 {
+			if files, there := len(closedFiles(t, c, i)), len(archivedAuditNames(t, a, i)); there != files || files < 3 {
 				return fmt.Errorf("%d of %d", there, files)
 			}
 			return nil
@@ -80,9 +80,9 @@ func auditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, peers 
 	}
 }
 
-func verifyAudit(t *testing.T, a *snapshot.Archive, shares []types.RestoreRequest) (map[string]backup.ArchivedLog, []audit.Finding) {
+func verifyAudit(t *testing.T, a *snapshot.Archive, shares []types.SubmitShareRequest) (map[string]backup.ArchivedLog, []audit.Finding) {
 	t.Helper()
-	logs, noState, err := backup.VerifyAudit(ctx, backup.Reading{Archive: a, Shares: shares}, "")
+	logs, noState, err := backup.VerifyAudit(ctx, backup.ReadOptions{Archive: a, Shares: shares}, "")
 	if err != nil || noState != nil {
 		t.Fatal(err, noState)
 	}
@@ -100,11 +100,11 @@ func verifyAudit(t *testing.T, a *snapshot.Archive, shares []types.RestoreReques
 func TestAuditArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := shippingAudit(t, dir)
-	a := archiveOf(t, dir)
+	c := newAuditShippingCluster(t, dir)
+	a := openArchive(t, dir)
 	fillAudit(t, c, 0, 1, 2)
-	shares := recovered(t, c)
-	auditShipped(t, c, a, 0, 1, 2)
+	shares := exportRecoveryShares(t, c)
+	waitAuditShipped(t, c, a, 0, 1, 2)
 	var logs map[string]backup.ArchivedLog
 	nodetest.Eventually(t, "the archive has anchors of all", func() error {
 		var findings []audit.Finding
@@ -121,8 +121,8 @@ func TestAuditArchive(t *testing.T) {
 	})
 	for i := range 3 {
 		l := logs[fmt.Sprintf("nexus-%d", i+1)]
-		local, err := l.VerifyLocal(filepath.Join(c.DataDir(i), "audit"), l.Anchor, l.Current)
-		if err != nil || len(local.Findings) > 0 || !local.Anchored || local.Count < l.Report.Count || l.Report.Files != len(objects(t, a, i)) {
+		local, err := l.VerifyLocal(filepath.Join(c.DataDir(i), "audit"), l.Anchor, l.IsCurrent)
+		if err != nil || len(local.Findings) > 0 || !local.Anchored || local.Count < l.Report.Count || l.Report.Files != len(archivedAuditNames(t, a, i)) {
 			t.Errorf("%+v\n%+v, %v", l, local, err)
 		}
 	}
@@ -146,7 +146,7 @@ func TestAuditArchive(t *testing.T) {
 	}
 	s := c.Node(0).Status(ctx)
 	for _, p := range s.Peers {
-		if p.Archive == nil || p.Archive.Audit == nil || p.Archive.Audit.Error != "" || p.Archive.Audit.Since.IsZero() {
+		if p.Archive == nil || p.Archive.Audit == nil || p.Archive.Audit.Error != "" || p.Archive.Audit.LastSuccess.IsZero() {
 			t.Errorf("%s: %+v", p.ID, p.Archive)
 		}
 	}
@@ -154,7 +154,7 @@ func TestAuditArchive(t *testing.T) {
 		c.Stop(i)
 	}
 
-	first, second := objects(t, a, 0), objects(t, a, 1)
+	first, second := archivedAuditNames(t, a, 0), archivedAuditNames(t, a, 1)
 	at := func(name string) string { return filepath.Join(dir, filepath.FromSlash(name)) }
 	change := func(t *testing.T, dir, name string, with func([]byte) []byte) {
 		t.Helper()
@@ -191,21 +191,21 @@ func TestAuditArchive(t *testing.T) {
 	}{
 		"a flipped bit": {func(t *testing.T, dir string) {
 			change(t, dir, first[1], func(b []byte) []byte { b[len(b)/2] ^= 1; return b })
-		}, audit.Altered, first[1], "cannot be read"},
-		"a missing object":           {lose(first[1]), audit.Missing, first[2], "are missing"},
-		"the first object missing":   {lose(first[0]), audit.Missing, first[1], "records 1 to"},
-		"an object of another peer":  {exchange(first[0], second[0]), audit.Altered, first[0], "not what its place says"},
-		"another object of the peer": {exchange(first[1], first[2]), audit.Altered, first[1], "not what its place says"},
+		}, audit.FindingAltered, first[1], "cannot be read"},
+		"a missing object":           {lose(first[1]), audit.FindingMissing, first[2], "are missing"},
+		"the first object missing":   {lose(first[0]), audit.FindingMissing, first[1], "records 1 to"},
+		"an object of another peer":  {exchange(first[0], second[0]), audit.FindingAltered, first[0], "not what its place says"},
+		"another object of the peer": {exchange(first[1], first[2]), audit.FindingAltered, first[1], "not what its place says"},
 		"half an object": {func(t *testing.T, dir string) {
 			change(t, dir, first[0], func(b []byte) []byte { return b[:len(b)/2] })
-		}, audit.Altered, first[0], "cannot be read"},
+		}, audit.FindingAltered, first[0], "cannot be read"},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
 			damaged := t.TempDir()
 			copyTo(t, damaged, dir)
 			test.damage(t, damaged)
-			_, findings := verifyAudit(t, archiveOf(t, damaged), shares)
+			_, findings := verifyAudit(t, openArchive(t, damaged), shares)
 			if len(findings) != 1 || findings[0].Kind != test.kind || findings[0].File != test.file || !strings.Contains(findings[0].Detail, test.words) {
 				t.Errorf("%+v", findings)
 			}
@@ -215,16 +215,16 @@ func TestAuditArchive(t *testing.T) {
 
 // While the store refuses objects, answers and rotation continue, and the status shows the
 // problem. A sealed peer ships nothing. Neither case leaves a gap, and neither does a restart.
-func TestSlowAuditShippingGoesOn(t *testing.T) {
+func TestSlowAuditShippingResumes(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := shippingAudit(t, dir)
-	a := archiveOf(t, dir)
+	c := newAuditShippingCluster(t, dir)
+	a := openArchive(t, dir)
 	fillAudit(t, c, 0, 1, 2)
-	shares := recovered(t, c)
-	auditShipped(t, c, a, 0, 1, 2)
+	shares := exportRecoveryShares(t, c)
+	waitAuditShipped(t, c, a, 0, 1, 2)
 
-	mine := filepath.Join(dir, filepath.FromSlash(filepath.Dir(objects(t, a, 0)[0])))
+	mine := filepath.Join(dir, filepath.FromSlash(filepath.Dir(archivedAuditNames(t, a, 0)[0])))
 	if err := os.Rename(mine, mine+"-away"); err != nil {
 		t.Fatal(err)
 	}
@@ -238,7 +238,7 @@ func TestSlowAuditShippingGoesOn(t *testing.T) {
 	}
 	nodetest.Eventually(t, "it shows that the store takes nothing", func() error {
 		for _, p := range c.Node(0).Status(ctx).Peers {
-			if p.ID == "nexus-1" && p.Archive.Audit.Waiting > 0 && p.Archive.Audit.Error != "" {
+			if p.ID == "nexus-1" && p.Archive.Audit.PendingFiles > 0 && p.Archive.Audit.Error != "" {
 				return nil
 			}
 		}
@@ -247,14 +247,14 @@ func TestSlowAuditShippingGoesOn(t *testing.T) {
 	if err := errors.Join(os.Remove(mine), os.Rename(mine+"-away", mine)); err != nil {
 		t.Fatal(err)
 	}
-	auditShipped(t, c, a, 0)
+	waitAuditShipped(t, c, a, 0)
 
-	if err := c.Client(nodetest.Role("superuser"), 0).Seal(ctx, "nexus-3"); err != nil {
+	if err := c.Client(nodetest.RolePath("superuser"), 0).Seal(ctx, "nexus-3"); err != nil {
 		t.Fatal(err)
 	}
-	had := objects(t, a, 2)
+	had := archivedAuditNames(t, a, 2)
 	rotated := len(closedFiles(t, c, 2))
-	sealed := c.Client(nodetest.Role("superuser"), 2)
+	sealed := c.Client(nodetest.RolePath("superuser"), 2)
 	nodetest.Eventually(t, "the sealed peer rotates its log: refusals are on record, too", func() error {
 		ctx, cancel := context.WithTimeout(ctx, time.Second/2)
 		defer cancel()
@@ -265,9 +265,9 @@ func TestSlowAuditShippingGoesOn(t *testing.T) {
 		return nil
 	})
 	fillAudit(t, c, 0)
-	auditShipped(t, c, a, 0)
-	if len(closedFiles(t, c, 2)) <= len(had) || len(objects(t, a, 2)) != len(had) {
-		t.Errorf("the sealed peer has %d closed files, of which %d were archived before it was sealed, and %d are", len(closedFiles(t, c, 2)), len(had), len(objects(t, a, 2)))
+	waitAuditShipped(t, c, a, 0)
+	if len(closedFiles(t, c, 2)) <= len(had) || len(archivedAuditNames(t, a, 2)) != len(had) {
+		t.Errorf("the sealed peer has %d closed files, of which %d were archived before it was sealed, and %d are", len(closedFiles(t, c, 2)), len(had), len(archivedAuditNames(t, a, 2)))
 	}
 
 	for i := range 3 {
@@ -281,20 +281,20 @@ func TestSlowAuditShippingGoesOn(t *testing.T) {
 	for _, i := range list {
 		times[i.Name] = i.Modified
 	}
-	lost := objects(t, a, 1)[1] // as if storing it had failed; an object stored despite an error looks like a restart
+	lost := archivedAuditNames(t, a, 1)[1] // as if storing it had failed; an object stored despite an error looks like a restart
 	if err := os.Remove(filepath.Join(dir, filepath.FromSlash(lost))); err != nil {
 		t.Fatal(err)
 	}
 	startAll(c)
-	nodetest.Eventually(t, "the sealed peer is let in again", func() error { return c.Client(nodetest.Role("superuser"), 0).Unseal(ctx, "nexus-3") })
-	whole(t, c)
+	nodetest.Eventually(t, "the sealed peer is let in again", func() error { return c.Client(nodetest.RolePath("superuser"), 0).Unseal(ctx, "nexus-3") })
+	waitAllPeersInSync(t, c)
 	fillAudit(t, c, 0, 1, 2)
-	auditShipped(t, c, a, 0, 1, 2)
+	waitAuditShipped(t, c, a, 0, 1, 2)
 	logs, findings := verifyAudit(t, a, shares)
 	if len(logs) != 3 || len(findings) > 0 {
 		t.Errorf("%+v", findings)
 	}
-	if list, err = a.List(ctx, [16]byte{}); err != nil || !slices.ContainsFunc(list, func(i snapshot.Item) bool { return i.Name == lost }) {
+	if list, err = a.List(ctx, [16]byte{}); err != nil || !slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return i.Name == lost }) {
 		t.Errorf("%s is still not there, %v", lost, err)
 	}
 	for _, i := range list {

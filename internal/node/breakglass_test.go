@@ -18,8 +18,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// opened returns the shares in recovery files.
-func opened(t *testing.T, files []types.RecoveryFile, identities ...age.Identity) (list []types.RestoreRequest) {
+// decryptRecoveryFiles returns the shares in recovery files.
+func decryptRecoveryFiles(t *testing.T, files []types.RecoveryFile, identities ...age.Identity) (list []types.SubmitShareRequest) {
 	t.Helper()
 	for _, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
@@ -30,23 +30,23 @@ func opened(t *testing.T, files []types.RecoveryFile, identities ...age.Identity
 		if err != nil {
 			t.Fatal(err)
 		}
-		list = append(list, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return list
 }
 
-// recovered returns all shares of a cluster, encrypted to one person.
-func recovered(t *testing.T, c *nodetest.Cluster) []types.RestoreRequest {
+// exportRecoveryShares returns all shares of a cluster, encrypted to one person.
+func exportRecoveryShares(t *testing.T, c *nodetest.Cluster) []types.SubmitShareRequest {
 	t.Helper()
 	key, err := age.GenerateHybridIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}
-	files, err := c.Client(nodetest.Role("recover")).Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
+	files, err := c.Client(nodetest.RolePath("recover")).Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return opened(t, files, key)
+	return decryptRecoveryFiles(t, files, key)
 }
 
 // All Keepers and all peers stop. Recovery shares open the cluster again, submitted one by one
@@ -54,11 +54,11 @@ func recovered(t *testing.T, c *nodetest.Cluster) []types.RestoreRequest {
 // are refilled.
 func TestBreakGlass(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Keepers: 5})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Keepers: 5})
+	super := c.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a/b", "x")
 
-	shares := recovered(t, c)
+	shares := exportRecoveryShares(t, c)
 	if len(shares) != 5 {
 		t.Fatalf("%d shares", len(shares))
 	}
@@ -74,27 +74,27 @@ func TestBreakGlass(t *testing.T) {
 	}
 	var each []*client.Client
 	for i := range 3 {
-		each = append(each, c.Client(nodetest.Role("restore"), i))
+		each = append(each, c.Client(nodetest.RolePath("restore"), i))
 	}
-	change := func(of types.RestoreRequest, edit func(*types.RestoreRequest)) types.RestoreRequest {
+	change := func(of types.SubmitShareRequest, edit func(*types.SubmitShareRequest)) types.SubmitShareRequest {
 		of.Share, of.Cluster, of.Set = bytes.Clone(of.Share), bytes.Clone(of.Cluster), bytes.Clone(of.Set)
 		edit(&of)
 		return of
 	}
-	swapped := change(shares[1], func(r *types.RestoreRequest) { r.Index = 1 })
-	wrong := map[string]types.RestoreRequest{
-		"share_wrong":           change(shares[2], func(r *types.RestoreRequest) { r.Share[31] ^= 1 }),
-		"share_index_unknown":   change(shares[2], func(r *types.RestoreRequest) { r.Index = 6 }),
-		"share_foreign_cluster": change(shares[2], func(r *types.RestoreRequest) { r.Cluster[0] ^= 1 }),
-		"share_foreign":         change(shares[2], func(r *types.RestoreRequest) { r.Set[0] ^= 1 }),
+	swapped := change(shares[1], func(r *types.SubmitShareRequest) { r.Index = 1 })
+	wrong := map[string]types.SubmitShareRequest{
+		"share_wrong":           change(shares[2], func(r *types.SubmitShareRequest) { r.Share[31] ^= 1 }),
+		"share_index_unknown":   change(shares[2], func(r *types.SubmitShareRequest) { r.Index = 6 }),
+		"share_foreign_cluster": change(shares[2], func(r *types.SubmitShareRequest) { r.Cluster[0] ^= 1 }),
+		"share_foreign":         change(shares[2], func(r *types.SubmitShareRequest) { r.Set[0] ^= 1 }),
 	}
 	for given, at := range []int{0, 3, 4} {
 		for reasonWanted, r := range wrong {
-			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid || reason(err) != reasonWanted {
+			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid || errorReason(err) != reasonWanted {
 				t.Errorf("after %d shares, %s: %v", given, reasonWanted, err)
 			}
 		}
-		for _, r := range []types.RestoreRequest{swapped, {}, {Index: 1, Share: []byte("short")}, {Index: 1, Share: make([]byte, 32)}, {Index: 300, Share: make([]byte, 32)}} {
+		for _, r := range []types.SubmitShareRequest{swapped, {}, {Index: 1, Share: []byte("short")}, {Index: 1, Share: make([]byte, 32)}, {Index: 300, Share: make([]byte, 32)}} {
 			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid {
 				t.Errorf("after %d shares, %v: %v", given, r, err)
 			}
@@ -106,16 +106,16 @@ func TestBreakGlass(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if progress.Collected != given+1 || progress.Remaining != 2-given || progress.Restored != (given == 2) || !slices.Contains(progress.Given, at+1) {
+		if progress.Collected != given+1 || progress.Remaining != 2-given || progress.Restored != (given == 2) || !slices.Contains(progress.Submitted, at+1) {
 			t.Errorf("after %d shares: %+v", given+1, progress)
 		}
 		if !progress.Restored {
-			if _, err := each[(at+1)%3].Restore(ctx, shares[at]); reason(err) != "share_given_already" {
+			if _, err := each[(at+1)%3].Restore(ctx, shares[at]); errorReason(err) != "share_given_already" {
 				t.Errorf("the same share again: %v", err)
 			}
 		}
 	}
-	c.Ready()
+	c.WaitReady()
 	if v := get(t, super, "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
@@ -127,7 +127,7 @@ func TestBreakGlass(t *testing.T) {
 		}
 		return nil
 	})
-	if _, err := each[0].Restore(ctx, shares[1]); reason(err) != "not_sealed" {
+	if _, err := each[0].Restore(ctx, shares[1]); errorReason(err) != "not_sealed" {
 		t.Errorf("a share for an open cluster: %v", err)
 	}
 	audited := ""
@@ -148,10 +148,10 @@ func TestBreakGlass(t *testing.T) {
 
 // No person gets enough shares for the root key by mistake. Only public keys of age are
 // accepted as recipients.
-func TestRecoveryFilesAreDealt(t *testing.T) {
+func TestRecoverySharesAreDistributedToRecipients(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 5})
-	cl := c.Client(nodetest.Role("recover"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 5})
+	cl := c.Client(nodetest.RolePath("recover"))
 	var recipients []string
 	var identities []age.Identity
 	for range 6 {
@@ -162,14 +162,14 @@ func TestRecoveryFilesAreDealt(t *testing.T) {
 		recipients, identities = append(recipients, key.Recipient().String()), append(identities, key)
 	}
 	for n, reasonWanted := range map[int]string{0: "", 1: "one_holder", 6: ""} {
-		if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || reason(err) != reasonWanted {
+		if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || errorReason(err) != reasonWanted {
 			t.Errorf("%d recipients: %v", n, err)
 		}
 	}
 	if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: []string{recipients[0], "age1nobody"}}); secret.CodeOf(err) != secret.CodeInvalid {
 		t.Errorf("a recipient that cannot be: %v", err)
 	}
-	if _, err := c.Client(nodetest.Role("superuser")).Recover(ctx, types.RecoverRequest{Recipients: recipients[:5]}); secret.CodeOf(err) != secret.CodeDenied {
+	if _, err := c.Client(nodetest.RolePath("superuser")).Recover(ctx, types.RecoverRequest{Recipients: recipients[:5]}); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("a superuser took the shares: %v", err)
 	}
 	// Shares 1 to 5 go to the recipients 1, 2, 3, 1, 2, so no recipient has three.
@@ -179,7 +179,7 @@ func TestRecoveryFilesAreDealt(t *testing.T) {
 	}
 	for i, f := range files {
 		file, err := recoveryfile.Parse([]byte(f.Content))
-		if err != nil || file.Index != i+1 || f.Share != i+1 || f.Name != file.Name() || file.Threshold != 3 {
+		if err != nil || file.Index != i+1 || f.Share != i+1 || f.Name != file.FileName() || file.Threshold != 3 {
 			t.Fatal(err, f, file)
 		}
 		for who, identity := range identities {

@@ -18,11 +18,11 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	const year, month = 365 * 24 * time.Hour, 30 * 24 * time.Hour
 	var clocks [3]clock
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		cfg.Archive, cfg.Now = "file://"+dir, clocks[i].now
 	}})
-	leader := c.Leader()
-	su := c.Client(nodetest.Role("superuser"), leader)
+	leader := c.WaitLeader()
+	su := c.Client(nodetest.RolePath("superuser"), leader)
 	put := func(path string, after time.Duration) {
 		t.Helper()
 		request := types.MetadataRequest{Path: path, DeleteAfterSeconds: new(uint64(after.Seconds()))}
@@ -60,13 +60,13 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 			t.Errorf("%+v", v)
 		}
 	}
-	archive := archiveOf(t, dir)
+	archive := openArchive(t, dir)
 	list, err := archive.List(ctx, [16]byte{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, item := range list {
-		if h, err := archive.Head(ctx, item); err != nil || !isRight(h.Created) {
+		if h, err := archive.ReadHeader(ctx, item); err != nil || !isRight(h.Created) {
 			t.Errorf("%s was made at %v: %v", item.Name, h.Created, err)
 		}
 	}

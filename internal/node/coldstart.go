@@ -8,43 +8,43 @@ import (
 	"github.com/spike-ha/spike-ha/internal/keymanager"
 )
 
-// origin starts the cold start for the cluster. The cluster may call it before the services of
+// coldStartOrigin starts the cold start for the cluster. The cluster may call it before the services of
 // this peer exist, so each call waits for them.
-type origin struct{ n *Node }
+type coldStartOrigin struct{ n *Node }
 
-func (o origin) wait(ctx context.Context) error {
+func (o coldStartOrigin) waitStarted(ctx context.Context) error {
 	select {
-	case <-o.n.up:
+	case <-o.n.started:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-func (o origin) Read(ctx context.Context, begun *cluster.Attempt) (cluster.Seeding, error) {
-	if err := o.wait(ctx); err != nil {
-		return cluster.Seeding{}, err
+func (o coldStartOrigin) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (cluster.SeedOptions, error) {
+	if err := o.waitStarted(ctx); err != nil {
+		return cluster.SeedOptions{}, err
 	}
-	return o.n.cold.Read(ctx, begun)
+	return o.n.coldStart.Read(ctx, begun)
 }
 
-func (o origin) Claim(ctx context.Context, a cluster.Attempt) error {
-	if err := o.wait(ctx); err != nil {
+func (o coldStartOrigin) Claim(ctx context.Context, a cluster.ColdStartAttempt) error {
+	if err := o.waitStarted(ctx); err != nil {
 		return err
 	}
-	return o.n.cold.Claim(ctx, a)
+	return o.n.coldStart.Claim(ctx, a)
 }
 
-// keys is custody for operators. Until a cold start has formed the cluster, recovery shares
+// adminKeyManager is custody for operators. Until a cold start has formed the cluster, recovery shares
 // serve to open the archive.
-type keys struct {
-	*keymanager.Custody
+type adminKeyManager struct {
+	*keymanager.Manager
 	n *Node
 }
 
-func (k keys) Restore(ctx context.Context, share types.RestoreRequest) (types.RestoreAnswer, error) {
+func (k adminKeyManager) SubmitRecoveryShare(ctx context.Context, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
 	if _, _, formed := k.n.cluster.Identity(); !formed && k.n.cfg.RestoreLatest {
-		return k.n.cold.Give(share)
+		return k.n.coldStart.SubmitShare(share)
 	}
-	return k.Custody.Restore(ctx, share)
+	return k.Manager.SubmitRecoveryShare(ctx, share)
 }

@@ -18,10 +18,10 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// shipping starts a cluster that ships into a directory.
-func shipping(t *testing.T, dir string) *nodetest.Cluster {
+// newShippingCluster starts a cluster that ships into a directory.
+func newShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
-	return nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
 	}})
 }
@@ -47,8 +47,8 @@ func startAll(c *nodetest.Cluster) {
 	}
 }
 
-// whole waits until all peers are voters that serve the same state.
-func whole(t *testing.T, c *nodetest.Cluster) {
+// waitAllPeersInSync waits until all peers are voters that serve the same state.
+func waitAllPeersInSync(t *testing.T, c *nodetest.Cluster) {
 	t.Helper()
 	nodetest.Eventually(t, "all peers are voters that serve the same", func() error {
 		s := c.Node(0).Status(ctx)
@@ -64,8 +64,8 @@ func whole(t *testing.T, c *nodetest.Cluster) {
 	})
 }
 
-// refuses waits until peer i reports why it does not start.
-func refuses(t *testing.T, c *nodetest.Cluster, i int, words ...string) {
+// wantColdStartError waits until peer i reports why it does not start.
+func wantColdStartError(t *testing.T, c *nodetest.Cluster, i int, words ...string) {
 	t.Helper()
 	nodetest.Eventually(t, fmt.Sprintf("peer %d says %q", i+1, words), func() error {
 		for _, p := range c.Node(i).Status(ctx).Peers {
@@ -83,8 +83,8 @@ func refuses(t *testing.T, c *nodetest.Cluster, i int, words ...string) {
 	})
 }
 
-// dropsKeys waits until peer i has no keys. It has them during each attempt to read the archive.
-func dropsKeys(t *testing.T, c *nodetest.Cluster, i int) {
+// waitKeysDropped waits until peer i has no keys. It has them during each attempt to read the archive.
+func waitKeysDropped(t *testing.T, c *nodetest.Cluster, i int) {
 	t.Helper()
 	nodetest.Eventually(t, fmt.Sprintf("peer %d drops its keys", i+1), func() error {
 		if c.Node(i).HasKeys() {
@@ -99,22 +99,22 @@ func dropsKeys(t *testing.T, c *nodetest.Cluster, i int) {
 func TestSlowColdStart(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := shipping(t, dir)
-	super := c.Client(nodetest.Role("superuser"))
+	c := newShippingCluster(t, dir)
+	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 20 {
 		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("value ", i))
 	}
-	shipped(t, c, archiveOf(t, dir))
+	waitShipped(t, c, openArchive(t, dir))
 	before := dataHash(t, c, 0)
 	for round := range 2 {
 		loseDisks(t, c)
 		startAll(c)
-		whole(t, c)
+		waitAllPeersInSync(t, c)
 		if data := dataHash(t, c, 2); data != before {
 			t.Fatal("another state was restored")
 		}
-		put(t, c.Client(nodetest.Role("superuser")), "afterwards", fmt.Sprint(round))
-		shipped(t, c, archiveOf(t, dir))
+		put(t, c.Client(nodetest.RolePath("superuser")), "afterwards", fmt.Sprint(round))
+		waitShipped(t, c, openArchive(t, dir))
 		before = dataHash(t, c, 0)
 	}
 }
@@ -125,19 +125,19 @@ func TestSlowColdStart(t *testing.T) {
 func TestSlowColdStartWithShares(t *testing.T) {
 	t.Parallel()
 	dir, late := t.TempDir(), t.TempDir()
-	c := shipping(t, dir)
-	super := c.Client(nodetest.Role("superuser"))
+	c := newShippingCluster(t, dir)
+	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 5 {
 		put(t, super, fmt.Sprintf("a/%d", i), "early")
 	}
-	shares := recovered(t, c)
-	shipped(t, c, archiveOf(t, dir))
+	shares := exportRecoveryShares(t, c)
+	waitShipped(t, c, openArchive(t, dir))
 	early := t.TempDir()
 	copyTo(t, early, dir)
 	for i := range 5 {
 		put(t, super, fmt.Sprintf("late/%d", i), "late")
 	}
-	shipped(t, c, archiveOf(t, dir))
+	waitShipped(t, c, openArchive(t, dir))
 	copyTo(t, late, dir)
 	loseDisks(t, c)
 	for i := range 3 {
@@ -146,35 +146,35 @@ func TestSlowColdStartWithShares(t *testing.T) {
 		c.Configure(i, func(cfg *node.Config) { cfg.Archive = "file://" + early })
 	}
 	startAll(c)
-	refuses(t, c, 0, "the Keepers have not the shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
-	refuses(t, c, 1, "waiting for nexus-1")
-	keeper := c.Client(nodetest.Role("restore"), 0)
+	wantColdStartError(t, c, 0, "the Keepers have not the shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
+	wantColdStartError(t, c, 1, "waiting for nexus-1")
+	keeper := c.Client(nodetest.RolePath("restore"), 0)
 	wrong := shares[0]
 	wrong.Share = append([]byte(nil), wrong.Share...)
 	wrong.Share[0] ^= 1
-	if _, err := keeper.Restore(ctx, wrong); reason(err) != "share_wrong" {
+	if _, err := keeper.Restore(ctx, wrong); errorReason(err) != "share_wrong" {
 		t.Errorf("a wrong share: %v", err)
 	}
 	if p, err := keeper.Restore(ctx, shares[0]); err != nil || p.Collected != 1 || p.Remaining != 1 {
 		t.Errorf("the first share: %+v, %v", p, err)
 	}
-	refuses(t, c, 0, "(1 given)")
+	wantColdStartError(t, c, 0, "(1 given)")
 	if p, err := keeper.Restore(ctx, shares[2]); err != nil || p.Remaining != 0 {
 		t.Errorf("the second share: %+v, %v", p, err)
 	}
-	whole(t, c)
-	super = c.Client(nodetest.Role("superuser"))
+	waitAllPeersInSync(t, c)
+	super = c.Client(nodetest.RolePath("superuser"))
 	if _, _, err := super.Get(ctx, "late/0", 0); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Errorf("what is not in the archive: %v", err)
 	}
 	put(t, super, "after", "after")
-	shipped(t, c, archiveOf(t, early))
+	waitShipped(t, c, openArchive(t, early))
 
 	copyTo(t, early, late) // the previous leader was still running somewhere
 	loseDisks(t, c)        // the Keepers have shares again
 	startAll(c)
-	whole(t, c)
-	super = c.Client(nodetest.Role("superuser"))
+	waitAllPeersInSync(t, c)
+	super = c.Client(nodetest.RolePath("superuser"))
 	if got := get(t, super, "after"); got != "after" {
 		t.Errorf("%q", got)
 	}
@@ -186,20 +186,20 @@ func TestSlowColdStartWithShares(t *testing.T) {
 // Two sets of peers start from one archive at the same time. One has the keys from its Keepers,
 // and the other from recovery shares. Only one set succeeds. The other names it, forms no
 // cluster and keeps no keys.
-func TestSlowColdStartOfTwoSets(t *testing.T) {
+func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	one := shipping(t, dir)
-	put(t, one.Client(nodetest.Role("superuser")), "a", "1")
-	shares := recovered(t, one)
-	shipped(t, one, archiveOf(t, dir))
+	one := newShippingCluster(t, dir)
+	put(t, one.Client(nodetest.RolePath("superuser")), "a", "1")
+	shares := exportRecoveryShares(t, one)
+	waitShipped(t, one, openArchive(t, dir))
 	loseDisks(t, one)
 	two := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.RestoreLatest = "file://"+dir, true
 	}})
-	refuses(t, two, 0, "the Keepers have not the shares")
-	keeper := two.Client(nodetest.Role("restore"), 0)
-	other := two.Client(nodetest.Role("restore"), 1)
+	wantColdStartError(t, two, 0, "the Keepers have not the shares")
+	keeper := two.Client(nodetest.RolePath("restore"), 0)
+	other := two.Client(nodetest.RolePath("restore"), 1)
 	nodetest.Eventually(t, "another peer names the right one", func() error {
 		short, cancel := context.WithTimeout(ctx, time.Second) // the client retries until then
 		defer cancel()
@@ -229,8 +229,8 @@ func TestSlowColdStartOfTwoSets(t *testing.T) {
 		}
 		return nil
 	})
-	whole(t, won)
-	refuses(t, lost, 0, "incarnation 2", "nexus-1="+won.PeerAddress(0))
+	waitAllPeersInSync(t, won)
+	wantColdStartError(t, lost, 0, "incarnation 2", "nexus-1="+won.PeerAddress(0))
 	for i := range 3 {
 		if h := lost.Node(i).Health(); h.Formed || lost.Node(i).HasKeys() {
 			t.Errorf("peer %d of the others: %+v", i+1, h)
@@ -268,13 +268,13 @@ func copyTo(t *testing.T, to, from string) {
 func TestSlowColdStartRefuses(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
-	c := shipping(t, root)
-	put(t, c.Client(nodetest.Role("superuser")), "a", "1")
-	shipped(t, c, archiveOf(t, root))
-	id := listOf(t, root)[0].Cluster
+	c := newShippingCluster(t, root)
+	put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
+	waitShipped(t, c, openArchive(t, root))
+	id := listArchive(t, root)[0].Cluster
 	claim := func(dir string, incarnation uint64, nonce byte, peers ...string) {
 		t.Helper()
-		if err := archiveOf(t, dir).Claim(ctx, snapshot.Claimed{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-9", Peers: peers, When: time.Now()}); err != nil {
+		if err := openArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-9", Peers: peers, When: time.Now()}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -294,14 +294,14 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		}, []string{"belongs to the peers"}},
 		{"two clusters", func(dir string) {
 			copyTo(t, dir, root)
-			if _, err := archiveOf(t, dir).PutKeyring(ctx, snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, outsider{}, []byte("x")); err != nil {
+			if _, err := openArchive(t, dir).PutKeyring(ctx, snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, forgingCipher{}, []byte("x")); err != nil {
 				t.Fatal(err)
 			}
 		}, []string{"more than one cluster"}},
 		{"damaged", func(dir string) {
 			copyTo(t, dir, root)
-			for _, i := range listOf(t, dir) {
-				if i.Kind != snapshot.Keyring {
+			for _, i := range listArchive(t, dir) {
+				if i.Kind != snapshot.KindKeyring {
 					name := filepath.Join(dir, i.Name)
 					b, err := os.ReadFile(name)
 					if err != nil {
@@ -322,16 +322,16 @@ func TestSlowColdStartRefuses(t *testing.T) {
 			for i := range 3 {
 				c.Configure(i, func(cfg *node.Config) { cfg.Archive = "file://" + at })
 			}
-			before := len(listOf(t, at))
+			before := len(listArchive(t, at))
 			startAll(c)
-			refuses(t, c, 0, test.words...)
+			wantColdStartError(t, c, 0, test.words...)
 			for i := range 3 {
 				if h := c.Node(i).Health(); h.Formed || !h.Sealed {
 					t.Errorf("peer %d: %+v", i+1, h)
 				}
-				dropsKeys(t, c, i)
+				waitKeysDropped(t, c, i)
 			}
-			if len(listOf(t, at)) != before {
+			if len(listArchive(t, at)) != before {
 				t.Error("something was stored")
 			}
 		})
@@ -342,8 +342,8 @@ func TestSlowColdStartRefuses(t *testing.T) {
 			c.Configure(i, func(cfg *node.Config) { cfg.RestoreLatest, cfg.Archive = false, "file://"+root })
 		}
 		startAll(c)
-		c.Leader()
-		if c.Node(0).Health().Initialised {
+		c.WaitLeader()
+		if c.Node(0).Health().Initialized {
 			t.Error("it is the previous cluster")
 		}
 	})
@@ -354,12 +354,12 @@ func TestSlowColdStartRefuses(t *testing.T) {
 func TestSlowColdStartTooLate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := shipping(t, dir)
-	put(t, c.Client(nodetest.Role("superuser")), "a", "1")
-	shipped(t, c, archiveOf(t, dir))
-	id, others := listOf(t, dir)[0].Cluster, t.TempDir()
+	c := newShippingCluster(t, dir)
+	put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
+	waitShipped(t, c, openArchive(t, dir))
+	id, others := listArchive(t, dir)[0].Cluster, t.TempDir()
 	h := snapshot.Header{Cluster: id, Incarnation: 2, Last: 1 << 33, Term: 9, Level: 1, Peer: "nexus-9", Created: time.Now()}
-	if _, _, err := archiveOf(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(), func(io.Writer) error { return nil }, nil); err != nil {
+	if _, _, err := openArchive(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(), func(io.Writer) error { return nil }, nil); err != nil {
 		t.Fatal(err)
 	}
 	loseDisks(t, c)
@@ -369,17 +369,17 @@ func TestSlowColdStartTooLate(t *testing.T) {
 		t.Fatal(err)
 	}
 	startAll(c)
-	refuses(t, c, 0, "incarnation 2 could not be claimed")
+	wantColdStartError(t, c, 0, "incarnation 2 could not be claimed")
 	claim := func(incarnation uint64) {
 		t.Helper()
-		err := archiveOf(t, dir).Claim(ctx, snapshot.Claimed{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
+		err := openArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
 	claim(3) // while the peer has keys
-	refuses(t, c, 0, "nexus-9")
-	dropsKeys(t, c, 0)
+	wantColdStartError(t, c, 0, "nexus-9")
+	waitKeysDropped(t, c, 0)
 	for i := range 3 {
 		c.Stop(i)
 	}
@@ -389,7 +389,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	copyTo(t, dir, others)
 	claim(2)
 	startAll(c)
-	refuses(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 began", "another, empty --data-dir")
+	wantColdStartError(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 began", "another, empty --data-dir")
 	for i := range 3 {
 		if h := c.Node(i).Health(); h.Formed || c.Node(i).HasKeys() {
 			t.Errorf("peer %d: %+v", i+1, h)
@@ -397,9 +397,9 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	}
 }
 
-func listOf(t *testing.T, dir string) []snapshot.Item {
+func listArchive(t *testing.T, dir string) []snapshot.ObjectInfo {
 	t.Helper()
-	list, err := archiveOf(t, dir).List(ctx, [16]byte{})
+	list, err := openArchive(t, dir).List(ctx, [16]byte{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,26 +18,26 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// stopWithin is the longest time for a graceful stop after the peer is drained.
-const stopWithin = 15 * time.Second
+// stopTimeout is the longest time for a graceful stop after the peer is drained.
+const stopTimeout = 15 * time.Second
 
-// App returns the nexus program. It reads the settings into a Config, and runs the peer until
+// NewApp returns the nexus program. It reads the settings into a Config, and runs the peer until
 // its context ends.
-func App(stderr io.Writer) *cli.App {
+func NewApp(stderr io.Writer) *cli.App {
 	return &cli.App{
 		Name:    "nexus",
 		Usage:   "one peer of a SPIKE HA secrets cluster",
 		Version: version.Release,
 		Description: fmt.Sprintf("Exit statuses: 0 stopped as asked; %d wrong settings, or it cannot go on (the last line says why);\n"+
 			"%d its data is damaged, another's, or of a newer version: starting it again does not help;\n"+
-			"%d start it again: Raft made no progress (after a minute of running it does that itself), or the disk hung.", ExitFailed, ExitData, ExitRestart),
+			"%d start it again: Raft made no progress (after a minute of running it does that itself), or the disk hung.", ExitFailed, ExitBadData, ExitRestart),
 		HideHelpCommand: true,
 		Flags:           Flags(),
 		ErrWriter:       stderr,
 		ExitErrHandler:  func(*cli.Context, error) {}, // main handles the error
 		Action: func(c *cli.Context) error {
 			var cfg Config
-			if err := readInto(&cfg)(c); err != nil {
+			if err := parseConfigAction(&cfg)(c); err != nil {
 				return err
 			}
 			return Run(c.Context, cfg, stderr)
@@ -45,14 +45,14 @@ func App(stderr io.Writer) *cli.App {
 	}
 }
 
-// readInto returns an action that reads the command line into cfg.
-func readInto(cfg *Config) cli.ActionFunc {
+// parseConfigAction returns an action that reads the command line into cfg.
+func parseConfigAction(cfg *Config) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
 		if c.NArg() > 0 {
 			return fmt.Errorf("unexpected argument %q; every setting is a flag", c.Args().First())
 		}
 		*cfg, err = FromCLI(c)
-		cfg.MemoryLimit = memoryLimit(cfg.Development)
+		cfg.MemoryLimit = detectMemoryLimit(cfg.Development)
 		return err
 	}
 }
@@ -86,23 +86,23 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 	case err != nil:
 		return err
 	}
-	go systemd.Attend(ctx, n.live, n.readyText)
+	go systemd.RunNotifier(ctx, n.checkLiveness, n.readinessText)
 	select {
 	case <-ctx.Done():
 	case <-n.Done():
 		err = fmt.Errorf("this peer cannot go on: %w", n.Err())
 	}
 	if err == nil {
-		n.Retire(context.WithoutCancel(ctx))
+		n.PrepareShutdown(context.WithoutCancel(ctx))
 	}
-	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopWithin)
+	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
 	defer cancel()
 	stopped := make(chan error, 1)
 	go func() { stopped <- n.Stop(stop) }()
 	select {
 	case stopErr := <-stopped:
 		return errors.Join(err, stopErr)
-	case <-time.After(2 * stopWithin): // a wait for the disk ignores contexts
+	case <-time.After(2 * stopTimeout): // a wait for the disk ignores contexts
 		return errors.Join(err, errors.New("this peer did not stop in time and is abandoned; does its disk hang?"))
 	}
 }

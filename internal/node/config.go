@@ -40,7 +40,7 @@ type Config struct {
 	// AuditFileBytes is the size at which an audit file is closed.
 	AuditFileBytes int64
 	// AuditReserveBytes is the space that the audit log leaves free on its disk, for Raft. 0 means
-	// automatic: see Node.auditReserve.
+	// automatic: see Node.auditReserveBytes.
 	AuditReserveBytes int64
 	// AuditArchiveEvery is the time after which an audit file with new records is closed and archived.
 	AuditArchiveEvery time.Duration
@@ -149,8 +149,8 @@ type Config struct {
 	Now func() time.Time
 }
 
-// Default returns the default settings.
-func Default() Config {
+// DefaultConfig returns the default settings.
+func DefaultConfig() Config {
 	return Config{
 		ID: "nexus-1", DataDir: "spike-data", AuditFileBytes: 64 << 20, AuditArchiveEvery: 45 * time.Second,
 		Listen: ":8553", PeerListen: ":8555",
@@ -182,20 +182,20 @@ func (c *Config) Validate() error {
 		return c.wrong("audit-archive-every", "it is shorter than 1s")
 	}
 	if c.AuditOutput != "" {
-		if _, err := forward.Parse(c.AuditOutput); err != nil {
+		if _, err := forward.ParseOutput(c.AuditOutput); err != nil {
 			return c.wrong("audit-output", "%w", err)
 		}
 	}
 	if c.MaxVersions < 1 || c.MaxVersions > 1000 {
 		return c.wrong("max-versions", "it is not between 1 and 1000")
 	}
-	if c.RetryWindow < 1 || c.RetryWindow > fsm.MaxWindow {
-		return c.wrong("retry-window", "it is not between 1 and %d", fsm.MaxWindow)
+	if c.RetryWindow < 1 || c.RetryWindow > fsm.MaxWindowEntries {
+		return c.wrong("retry-window", "it is not between 1 and %d", fsm.MaxWindowEntries)
 	}
 	if c.Heartbeat < 50*time.Millisecond {
 		return c.wrong("heartbeat", "it is shorter than 50ms")
 	}
-	if _, _, err := c.members(); err != nil {
+	if _, _, err := c.parsePeers(); err != nil {
 		return err
 	}
 	if _, err := path.Match(c.AutoJoin, c.ID); err != nil {
@@ -211,11 +211,11 @@ func (c *Config) Validate() error {
 		return c.wrong("key-max-age", "it is less than 1h: each rotation writes all records anew")
 	}
 	if c.Archive != "" {
-		if err := backup.Check(c.Archive); err != nil {
+		if err := backup.ValidateArchiveURL(c.Archive); err != nil {
 			return c.wrong("archive", "%w", err)
 		}
 	}
-	if err := backup.CheckQuorum(c.Archive, c.ArchiveQuorum); err != nil {
+	if err := backup.ValidateQuorum(c.Archive, c.ArchiveQuorum); err != nil {
 		return c.wrong("archive-quorum", "%w", err)
 	}
 	if c.RestoreLatest && (c.Archive == "" || c.Peers == "") {
@@ -232,13 +232,13 @@ func (c *Config) Validate() error {
 	if _, err := logs.New(io.Discard, c.LogLevel); err != nil {
 		return c.wrong("log-level", "%w", err)
 	}
-	if _, err := c.keepers(); err != nil {
+	if _, err := c.parseKeepers(); err != nil {
 		return err
 	}
-	if _, err := c.shared(); err != nil {
+	if _, err := c.parseSharedAddresses(); err != nil {
 		return err
 	}
-	_, err := c.Domains()
+	_, err := c.TrustDomains()
 	return err
 }
 
@@ -258,8 +258,8 @@ func (c *Config) auditDir() string {
 	return filepath.Join(c.DataDir, "audit")
 }
 
-// shared returns the networks in SharedAddresses.
-func (c *Config) shared() (list []netip.Prefix, err error) {
+// parseSharedAddresses returns the networks in SharedAddresses.
+func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
 	for item := range strings.SplitSeq(c.SharedAddresses, ",") {
 		if item = strings.TrimSpace(item); item == "" {
 			continue
@@ -273,16 +273,16 @@ func (c *Config) shared() (list []netip.Prefix, err error) {
 	return list, nil
 }
 
-// members returns Peers and Join. A new peer that AutoJoin admits and Peers does not name joins those
+// parsePeers returns Peers and Join. A new peer that AutoJoin admits and Peers does not name joins those
 // peers. So a cluster can grow while its settings stay the same.
-func (c *Config) members() (peers, join []cluster.Peer, err error) {
+func (c *Config) parsePeers() (peers, join []cluster.Peer, err error) {
 	if c.Peers == "" && c.Join == "" {
 		return nil, nil, c.wrong("peers", "name all peers, this one included, the same on each; or set --join to join a cluster")
 	}
-	if peers, err = peerList(c.Peers); err != nil {
+	if peers, err = parsePeerList(c.Peers); err != nil {
 		return nil, nil, c.wrong("peers", "%w", err)
 	}
-	if join, err = peerList(c.Join); err != nil {
+	if join, err = parsePeerList(c.Join); err != nil {
 		return nil, nil, c.wrong("join", "%w", err)
 	}
 	listed := slices.ContainsFunc(peers, func(p cluster.Peer) bool { return p.ID == c.ID })
@@ -295,7 +295,7 @@ func (c *Config) members() (peers, join []cluster.Peer, err error) {
 	return peers, join, nil
 }
 
-func peerList(text string) ([]cluster.Peer, error) {
+func parsePeerList(text string) ([]cluster.Peer, error) {
 	if text == "" {
 		return nil, nil
 	}
@@ -312,7 +312,7 @@ func peerList(text string) ([]cluster.Peer, error) {
 
 type keeperAddress struct{ name, url string }
 
-func (c *Config) keepers() ([]keeperAddress, error) {
+func (c *Config) parseKeepers() ([]keeperAddress, error) {
 	var list []keeperAddress
 	if c.Keepers == "" {
 		return nil, c.wrong("keepers", "a peer needs Keepers")
@@ -327,8 +327,8 @@ func (c *Config) keepers() ([]keeperAddress, error) {
 		if !strings.HasPrefix(url, "https://") || spiffeid.ValidatePathSegment(name) != nil || seen[name] {
 			return nil, c.wrong("keepers", "%q is not NAME=https://HOST:PORT, or its name is there twice", item)
 		}
-		if len(name) > fsm.MaxPeer {
-			return nil, c.wrong("keepers", "the name of a Keeper has at most %d bytes", fsm.MaxPeer)
+		if len(name) > fsm.MaxPeerNameBytes {
+			return nil, c.wrong("keepers", "the name of a Keeper has at most %d bytes", fsm.MaxPeerNameBytes)
 		}
 		seen[name] = true
 		list = append(list, keeperAddress{name, url})
@@ -336,8 +336,8 @@ func (c *Config) keepers() ([]keeperAddress, error) {
 	return list, nil
 }
 
-// Domains returns the trust domains for each kind of identity.
-func (c *Config) Domains() (secret.TrustDomains, error) {
+// TrustDomains returns the trust domains for each kind of identity.
+func (c *Config) TrustDomains() (secret.TrustDomains, error) {
 	var failed error
 	list := func(flag, own string) []string {
 		if own == "" {

@@ -12,9 +12,9 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// anything draws the contents of a secret: odd keys, texts, bytes, and JSON with numbers that no float
+// anyValues draws the contents of a secret: odd keys, texts, bytes, and JSON with numbers that no float
 // holds.
-var anything = rapid.Custom(func(t *rapid.T) secret.Values {
+var anyValues = rapid.Custom(func(t *rapid.T) secret.Values {
 	values := secret.Values{}
 	for range rapid.IntRange(0, 6).Draw(t, "keys") {
 		key := rapid.OneOf(rapid.SampledFrom([]string{"tls.crt", ".dockerconfigjson", "spring.datasource.password", "values", "é", "e\u0301", "a b"}),
@@ -37,13 +37,13 @@ var anything = rapid.Custom(func(t *rapid.T) secret.Values {
 
 // What is put is what comes back: through each peer, and after a rotation of the keys, a restart from
 // snapshots, and a restore of the archive.
-func TestSlowContentsStay(t *testing.T) {
+func TestSlowSecretValuesRoundTrip(t *testing.T) {
 	t.Parallel()
-	c, a, super := archiving(t)
+	c, a, super := newArchivingCluster(t)
 	put := map[string]secret.Values{}
 	for i := range 40 {
 		path := fmt.Sprintf("any/%d/ä b@c=%%", i)
-		put[path] = anything.Example(i)
+		put[path] = anyValues.Example(i)
 		if _, err := super.PutValues(ctx, path, put[path], nil); err != nil {
 			t.Fatalf("%v: %v", put[path].Texts(), err)
 		}
@@ -55,7 +55,7 @@ func TestSlowContentsStay(t *testing.T) {
 	check := func(when string) {
 		t.Helper()
 		for i := range 3 {
-			cl := c.Client(nodetest.Role("superuser"), i)
+			cl := c.Client(nodetest.RolePath("superuser"), i)
 			for path, want := range put {
 				if got, _, err := cl.GetValues(ctx, path, 0); err != nil || !maps.Equal(got, want) {
 					t.Errorf("%s, peer %d: %s is %v, not %v: %v", when, i+1, path, got.Texts(), want.Texts(), err)
@@ -67,14 +67,14 @@ func TestSlowContentsStay(t *testing.T) {
 		}
 	}
 	check("written")
-	then := shipped(t, c, a)
+	then := waitShipped(t, c, a)
 	rotate(t, super, "data")
-	nodetest.Eventually(t, "no key is retired", func() error { return noneRetired(super) })
+	nodetest.Eventually(t, "no key is retired", func() error { return checkNoRetiredKeys(super) })
 	check("rotated")
 	for i := range 3 {
 		c.Stop(i)
 		c.Start(i)
-		c.Ready()
+		c.WaitReady()
 	}
 	check("restarted")
 	for path := range put {
@@ -85,12 +85,12 @@ func TestSlowContentsStay(t *testing.T) {
 	if _, err := super.Purge(ctx, "only/metadata"); err != nil {
 		t.Fatal(err)
 	}
-	shipped(t, c, a)
+	waitShipped(t, c, a)
 	plan, err := c.Node(1).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := under(t, c.Node(1), plan.Code, func() {}); err != nil {
+	if _, err := restoreWithHook(t, c.Node(1), plan.Code, func() {}); err != nil {
 		t.Fatal(err)
 	}
 	check("restored")

@@ -2,5 +2,5 @@
 
 package node
 
-// clockState reports nothing: this system does not say whether its clock is synchronised.
-func clockState() (synchronised, known bool) { return false, false }
+// clockSyncStatus reports nothing: this system does not say whether its clock is synchronised.
+func clockSyncStatus() (synchronised, known bool) { return false, false }

@@ -19,46 +19,46 @@ import (
 // after its answer. So load balancers and clients have time to move to other peers. Then it
 // refuses requests with "ask another". A restart ends the drain.
 
-// Drain starts or ends draining. Repeated calls have no effect, and the grace period counts
+// SetDraining starts or ends draining. Repeated calls have no effect, and the grace period counts
 // from the first. If this peer leads, it hands leadership over in the background as soon as
 // another voter can take it.
-func (n *Node) Drain(on bool) {
+func (n *Node) SetDraining(on bool) {
 	if !on {
-		if n.drained.Swap(nil) != nil {
+		if n.drainingSince.Swap(nil) != nil {
 			n.log.Info("this peer serves again: draining was ended")
 		}
 		return
 	}
 	now := n.now()
-	if n.drained.CompareAndSwap(nil, &now) {
+	if n.drainingSince.CompareAndSwap(nil, &now) {
 		n.log.Info("this peer is being drained", "serves for", n.cfg.DrainGrace)
 		n.api.EndWatches()
 	}
 }
 
-// Draining returns whether this peer is being drained (leaving), and whether its grace period
+// DrainState returns whether this peer is being drained (leaving), and whether its grace period
 // is over (closed). A closed peer takes no new requests.
-func (n *Node) Draining() (leaving, closed bool) {
-	since := n.drained.Load()
+func (n *Node) DrainState() (leaving, closed bool) {
+	since := n.drainingSince.Load()
 	return since != nil, since != nil && n.now().Sub(*since) >= n.cfg.DrainGrace
 }
 
-// Retire prepares for Stop. It drains the peer, and hands leadership to the voter with keys
+// PrepareShutdown prepares for Stop. It drains the peer, and hands leadership to the voter with keys
 // that has applied most. Then clients have the grace period to leave. If no other peer serves,
 // clients cannot go anywhere, and there is no grace period. ctx bounds the whole call.
-func (n *Node) Retire(ctx context.Context) {
-	_, closed := n.Draining()
-	n.custody.Leaves()
-	n.Drain(true)
+func (n *Node) PrepareShutdown(ctx context.Context) {
+	_, closed := n.DrainState()
+	n.keyManager.MarkLeaving()
+	n.SetDraining(true)
 	others := n.servingPeers()
 	if len(others) == 0 {
-		n.custody.WarnOfLast(ctx)
+		n.keyManager.WarnIfLastUnsealed(ctx)
 	}
 	if len(others) == 0 || n.store.Sealed() {
 		return
 	}
 	handing, cancel := context.WithTimeout(ctx, stepTimeout)
-	if err := n.handOver(handing, others); err != nil {
+	if err := n.transferLeadership(handing, others); err != nil {
 		n.log.Warn("stopping while leader", "reason", err)
 	}
 	cancel()
@@ -71,32 +71,32 @@ func (n *Node) Retire(ctx context.Context) {
 	}
 }
 
-const callDrain = "node.drain"
+const rpcDrain = "node.drain"
 
-// drainCall asks a peer to start or end draining.
-type drainCall struct {
-	On bool `json:"on"`
+// drainRequest asks a peer to start or end draining.
+type drainRequest struct {
+	Draining bool `json:"on"`
 }
 
 // drainPeer asks the peer id to start or end draining.
 func (n *Node) drainPeer(ctx context.Context, id string, on bool) error {
 	const ifDown = "a peer that is down needs no draining, and a restart ends it"
-	return rpc.Order(ctx, replicated{n.cluster}, id, callDrain, drainCall{on}, ifDown)
+	return rpc.CallNoResult(ctx, clusterAdapter{n.cluster}, id, rpcDrain, drainRequest{on}, ifDown)
 }
 
-// drainHere drains this peer, unless no other peer could serve. It hands leadership over before
+// handleDrain drains this peer, unless no other peer could serve. It hands leadership over before
 // it answers.
-func (n *Node) drainHere(ctx context.Context, call drainCall) (done struct{}, err error) {
-	if !call.On {
-		n.Drain(false)
+func (n *Node) handleDrain(ctx context.Context, call drainRequest) (done struct{}, err error) {
+	if !call.Draining {
+		n.SetDraining(false)
 		return done, nil
 	}
 	others := n.servingPeers()
 	if len(others) == 0 {
 		return done, &secret.Error{Code: secret.CodeConflict, Reason: "nobody_else_serves", Message: "no other peer has its keys and takes clients: none would serve in its place; nothing was changed"}
 	}
-	n.Drain(true)
-	if err := n.handOver(ctx, others); err != nil {
+	n.SetDraining(true)
+	if err := n.transferLeadership(ctx, others); err != nil {
 		n.log.Warn("a drained peer still leads; handing over is tried again", "error", err)
 		return done, &secret.Error{Code: secret.CodeUnavailable, Reason: "still_leads", Message: "it is being drained, and still leads; ask again, it goes on trying"}
 	}
@@ -107,46 +107,46 @@ func (n *Node) drainHere(ctx context.Context, call drainCall) (done struct{}, er
 // Those that have applied most come first.
 func (n *Node) servingPeers() []types.PeerStatus {
 	members := slices.DeleteFunc(n.cluster.Status().Members, func(m cluster.Member) bool { return m.ID == n.cfg.ID })
-	list := slices.DeleteFunc(n.askPeers(members), func(p types.PeerStatus) bool {
+	list := slices.DeleteFunc(n.fetchPeerStatuses(members), func(p types.PeerStatus) bool {
 		return !p.Reachable || p.Sealed || p.Draining || p.AuditFailed
 	})
 	slices.SortStableFunc(list, func(a, b types.PeerStatus) int { return cmp.Compare(b.AppliedIndex, a.AppliedIndex) })
 	return list
 }
 
-// handOver hands leadership to the first voter in list that accepts it. It does nothing if this
+// transferLeadership hands leadership to the first voter in list that accepts it. It does nothing if this
 // peer does not lead.
-func (n *Node) handOver(ctx context.Context, list []types.PeerStatus) error {
+func (n *Node) transferLeadership(ctx context.Context, list []types.PeerStatus) error {
 	err := errors.New("no other voter has its keys and takes clients")
 	for _, p := range list {
-		if !n.replica.Leads() {
+		if !n.replica.IsLeader() {
 			return nil
 		}
 		if !p.Voter {
 			continue
 		}
-		if err = n.cluster.TransferLeadership(ctx, p.ID); err == nil || !n.replica.Leads() {
+		if err = n.cluster.TransferLeadership(ctx, p.ID); err == nil || !n.replica.IsLeader() {
 			n.log.Info("leadership handed over", "to", p.ID)
 			return nil
 		}
 		n.log.Info("leadership was not taken", "by", p.ID, "error", err)
 	}
-	if !n.replica.Leads() {
+	if !n.replica.IsLeader() {
 		return nil
 	}
 	return err
 }
 
-// drainPoll is the time after which a drained peer notices that it was elected.
-const drainPoll = 250 * time.Millisecond
+// drainPollInterval is the time after which a drained peer notices that it was elected.
+const drainPollInterval = 250 * time.Millisecond
 
-// runDrain hands leadership over whenever a drained peer leads and another can.
-func (n *Node) runDrain() {
-	for wait.Sleep(n.ctx, drainPoll) {
-		if leaving, _ := n.Draining(); leaving && n.replica.Leads() {
-			ctx, cancel := n.step()
+// runDrainedLeaderTransfer hands leadership over whenever a drained peer leads and another can.
+func (n *Node) runDrainedLeaderTransfer() {
+	for wait.Sleep(n.ctx, drainPollInterval) {
+		if leaving, _ := n.DrainState(); leaving && n.replica.IsLeader() {
+			ctx, cancel := n.stepContext()
 			if list := n.servingPeers(); len(list) > 0 {
-				_ = n.handOver(ctx, list)
+				_ = n.transferLeadership(ctx, list)
 			}
 			cancel()
 		}

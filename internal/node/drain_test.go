@@ -19,17 +19,17 @@ import (
 func TestDrain(t *testing.T) {
 	t.Parallel()
 	grace := time.Hour
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.MetricsListen, cfg.DrainGrace = "127.0.0.1:0", grace
 	}})
 	ctx := context.Background()
-	su := c.Client(nodetest.Role("superuser"), 0, 1, 2)
+	su := c.Client(nodetest.RolePath("superuser"), 0, 1, 2)
 	if _, err := su.Put(ctx, "a/b", map[string]string{"k": "v"}, nil); err != nil {
 		t.Fatal(err)
 	}
 	ready := func(i int) int {
-		_, metrics := c.Node(i).Addresses()
-		response, err := http.Get("http://" + metrics + "/readyz")
+		_, metricsCollector := c.Node(i).Addresses()
+		response, err := http.Get("http://" + metricsCollector + "/readyz")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -39,8 +39,8 @@ func TestDrain(t *testing.T) {
 	}
 	id := func(i int) string { return fmt.Sprintf("nexus-%d", i+1) }
 
-	leader := c.Leader()
-	if err := c.Client(nodetest.Role("admin"), 0).DrainMember(ctx, id(leader)); secret.CodeOf(err) != secret.CodeDenied {
+	leader := c.WaitLeader()
+	if err := c.Client(nodetest.RolePath("admin"), 0).DrainMember(ctx, id(leader)); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("drained by an admin: %v", err)
 	}
 	if err := su.DrainMember(ctx, "nexus-9"); secret.CodeOf(err) != secret.CodeNotFound {
@@ -60,7 +60,7 @@ func TestDrain(t *testing.T) {
 	if got := ready(leader); got != http.StatusServiceUnavailable {
 		t.Errorf("readiness of a drained peer: %d", got)
 	}
-	only := c.Client(nodetest.Role("superuser"), leader)
+	only := c.Client(nodetest.RolePath("superuser"), leader)
 	if values, _, err := only.Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
 		t.Errorf("in its grace: %v, %v", values, err)
 	}
@@ -91,21 +91,21 @@ func TestDrain(t *testing.T) {
 	c.Stop(other)
 	c.Configure(other, func(cfg *node.Config) { cfg.DrainGrace = 0 })
 	c.Start(other)
-	c.Ready()
+	c.WaitReady()
 	if err := su.DrainMember(ctx, id(other)); err != nil {
 		t.Fatal(err)
 	}
-	closed := c.Client(nodetest.Role("superuser"), other)
+	closed := c.Client(nodetest.RolePath("superuser"), other)
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	if _, _, err := closed.Get(short, "a/b", 0); secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Errorf("read at a drained peer: %v", err)
 	}
-	if values, _, err := c.Client(nodetest.Role("superuser"), other, (other+1)%3).Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
+	if values, _, err := c.Client(nodetest.RolePath("superuser"), other, (other+1)%3).Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
 		t.Errorf("a client that knows another peer: %v, %v", values, err)
 	}
 	status, err := closed.Status(ctx)
-	if err != nil || !status.Peers[other].Draining || status.Tolerance != 1 {
+	if err != nil || !status.Peers[other].Draining || status.FailureTolerance != 1 {
 		t.Errorf("%+v, %v", status, err)
 	}
 
@@ -122,7 +122,7 @@ func TestDrain(t *testing.T) {
 	}
 	c.Stop(other)
 	c.Start(other)
-	c.Ready()
+	c.WaitReady()
 	if h := c.Node(other).Health(); h.Draining {
 		t.Error("a restart does not end it")
 	}
@@ -130,13 +130,13 @@ func TestDrain(t *testing.T) {
 
 // A leader that is stopped fails its readiness. It hands leadership to the voter that can
 // serve, not to the one without keys. It serves until it stops.
-func TestRetire(t *testing.T) {
+func TestPrepareShutdown(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
 	for i := range 3 {
 		c.StopKeeper(i)
 	}
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	sealed, open := (leader+1)%3, (leader+2)%3
 	c.Stop(sealed)
 	c.Start(sealed)
@@ -146,7 +146,7 @@ func TestRetire(t *testing.T) {
 		}
 		return nil
 	})
-	c.Node(leader).Retire(t.Context())
+	c.Node(leader).PrepareShutdown(t.Context())
 	if h := c.Node(leader).Health(); h.Leader || !h.Draining || h.Sealed {
 		t.Errorf("the peer that is to stop: %+v", h)
 	}

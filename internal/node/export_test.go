@@ -18,43 +18,43 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// HandTo transfers leadership to the peer id.
-func (n *Node) HandTo(ctx context.Context, id string) error {
+// TransferLeadershipTo transfers leadership to the peer id.
+func (n *Node) TransferLeadershipTo(ctx context.Context, id string) error {
 	return n.cluster.TransferLeadership(ctx, id)
 }
 
 // Watches returns the number of running watches at this peer.
 func (n *Node) Watches() int { return n.api.Watches() }
 
-// ProposeNewer proposes a command of a level that no peer supports. Each peer that applies it
-// stops. ProposeNewer returns no result.
-func (n *Node) ProposeNewer(ctx context.Context) {
-	_, _ = n.replica.Command(ctx, &fsmpb.Command{Level: 1 << 20})
+// ProposeUnknownLevel proposes a command of a level that no peer supports. Each peer that applies it
+// stops. ProposeUnknownLevel returns no result.
+func (n *Node) ProposeUnknownLevel(ctx context.Context) {
+	_, _ = n.replica.ProposeCommand(ctx, &fsmpb.Command{Level: 1 << 20})
 }
 
-var Readiness = readiness
+var Readiness = evaluateReadiness
 
-const ReadyLag = readyLag
+const ReadyLag = maxReadyLag
 
 // Damaged returns the number of records that this peer could not decrypt since it opened its
 // store.
-func (n *Node) Damaged() int { return n.store.Damaged() }
+func (n *Node) Damaged() int { return n.store.DamagedRecords() }
 
 // RotateByAge rotates the keys that are too old at a given time.
-func (n *Node) RotateByAge(now time.Time) error { return n.custody.RotateByAge(now) }
+func (n *Node) RotateByAge(now time.Time) error { return n.keyManager.RotateByAge(now) }
 
-// KeysLag calls report if this peer is unsealed when an entry is published, but does not use
+// OnKeyringLag calls report if this peer is unsealed when an entry is published, but does not use
 // the data key of that entry's state.
-func (n *Node) KeysLag(report func()) { n.machine.Observe(keysLag{n, report}) }
+func (n *Node) OnKeyringLag(report func()) { n.machine.Observe(keyringLagObserver{n, report}) }
 
-type keysLag struct {
+type keyringLagObserver struct {
 	n      *Node
 	report func()
 }
 
-func (k keysLag) Changed(d fsm.Delta) {
+func (k keyringLagObserver) Changed(d fsm.Delta) {
 	for _, e := range d.View.Seal().Epochs {
-		if id, err := k.n.seal.Epoch(seal.Data); e.Purpose == string(seal.Data) && err == nil && !k.n.store.Sealed() && !bytes.Equal(id, e.Id) {
+		if id, err := k.n.seal.Epoch(seal.PurposeData); e.Purpose == string(seal.PurposeData) && err == nil && !k.n.store.Sealed() && !bytes.Equal(id, e.Id) {
 			k.report()
 		}
 	}
@@ -63,7 +63,7 @@ func (k keysLag) Changed(d fsm.Delta) {
 // RotateInherited rotates the keys that a rekey has left, as if they had been there since the
 // given time.
 func (n *Node) RotateInherited(since time.Time) error {
-	return n.custody.RotateInherited(&keymanager.Wait{Since: since})
+	return n.keyManager.RotateInheritedKeys(&keymanager.InheritedKeyWait{Since: since})
 }
 
 // Applied returns the index that this peer has applied.
@@ -79,8 +79,8 @@ func (n *Node) Hashes(ctx context.Context) (all, data [32]byte, err error) {
 	return all, data, nil
 }
 
-// LateKeys delivers keys like an unsealing that began before this peer was sealed individually.
-func (n *Node) LateKeys(ctx context.Context) error {
+// UnsealFromKeepers delivers keys like an unsealing that began before this peer was sealed individually.
+func (n *Node) UnsealFromKeepers(ctx context.Context) error {
 	var keepers []seal.Keeper
 	for _, k := range n.keepers {
 		keepers = append(keepers, k)
@@ -90,29 +90,29 @@ func (n *Node) LateKeys(ctx context.Context) error {
 }
 
 // HasKeys reports whether this peer has keys.
-func (n *Node) HasKeys() bool { return !n.seal.Sealed() }
+func (n *Node) HasKeys() bool { return !n.seal.IsSealed() }
 
-// Poke makes this peer check whether it should have keys.
-func (n *Node) Poke() { n.custody.Wake() }
+// TriggerUnseal makes this peer check whether it should have keys.
+func (n *Node) TriggerUnseal() { n.keyManager.TriggerUnseal() }
 
 // PlanRestore and RestoreLive do what a superuser can request. progress runs in this process,
 // and the restore waits while it does.
 func (n *Node) PlanRestore(ctx context.Context, target types.RestoreArchiveRequest) (types.RestorePlan, error) {
-	return n.backup.Restore(ctx, target, func(types.RestoreLine) {})
+	return n.backup.Restore(ctx, target, func(types.RestoreEvent) {})
 }
 
-func (n *Node) RestoreLive(ctx context.Context, code string, progress func(types.RestoreLine)) (types.RestorePlan, error) {
+func (n *Node) RestoreLive(ctx context.Context, code string, progress func(types.RestoreEvent)) (types.RestorePlan, error) {
 	return n.backup.Restore(ctx, types.RestoreArchiveRequest{Confirm: code}, progress)
 }
 
 // Staged describes the staging area of this peer's state.
-func (n *Node) Staged() (fsm.Staged, bool) { return n.machine.View().Staged() }
+func (n *Node) Staged() (fsm.StagedRestore, bool) { return n.machine.View().Staged() }
 
-// ClearStale makes this peer check the staging area, as if at these times.
-func (n *Node) ClearStale(times ...time.Time) error {
-	var s backup.Staging
+// ClearAbandonedRestore makes this peer check the staging area, as if at these times.
+func (n *Node) ClearAbandonedRestore(times ...time.Time) error {
+	var s backup.StagingProgress
 	for _, now := range times {
-		if err := n.backup.Tidy(&s, now); err != nil {
+		if err := n.backup.ClearAbandonedRestore(&s, now); err != nil {
 			return err
 		}
 	}
@@ -121,7 +121,7 @@ func (n *Node) ClearStale(times ...time.Time) error {
 
 // Stage opens a staging area, like another restore.
 func (n *Node) Stage(ctx context.Context, id byte) error {
-	result, err := n.replica.Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: fsm.New(fsm.Options{}).View().BeginRestore([16]byte{id}, [16]byte{id})}})
+	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_BeginRestore{BeginRestore: fsm.New(fsm.Options{}).View().BeginRestore([16]byte{id}, [16]byte{id})}})
 	if err == nil && result.Code != fsmpb.Code_OK {
 		err = errors.New(result.Reason)
 	}
@@ -129,18 +129,18 @@ func (n *Node) Stage(ctx context.Context, id byte) error {
 }
 
 // Cipher returns what makes archived objects of the cluster.
-func (n *Node) Cipher() snapshot.Cipher { return backup.Cipher(n.seal) }
+func (n *Node) Cipher() snapshot.Cipher { return backup.NewCipher(n.seal) }
 
-// SayOtherState makes this peer tell the others that its state differs from theirs.
-func (n *Node) SayOtherState() {
-	rpc.Serve(replicated{n.cluster}, "accord.newest", func(context.Context, struct{}) (map[string]any, error) {
+// ReportWrongStateHash makes this peer tell the others that its state differs from theirs.
+func (n *Node) ReportWrongStateHash() {
+	rpc.Handle(clusterAdapter{n.cluster}, "accord.newest", func(context.Context, struct{}) (map[string]any, error) {
 		return map[string]any{"index": n.machine.View().Index(), "hash": fmt.Sprintf("%064d", 1)}, nil
 	})
 }
 
-// LateShare delivers a recovery share that was sent to this peer while it was the leader.
-func (n *Node) LateShare(ctx context.Context, share types.RestoreRequest) error {
-	_, err := rpc.Ask[types.RestoreRequest, types.RestoreAnswer](ctx, replicated{n.cluster},
+// SubmitShareDirectly delivers a recovery share that was sent to this peer while it was the leader.
+func (n *Node) SubmitShareDirectly(ctx context.Context, share types.SubmitShareRequest) error {
+	_, err := rpc.Call[types.SubmitShareRequest, types.SubmitShareResponse](ctx, clusterAdapter{n.cluster},
 		n.cfg.ID, "custody.share", share)
 	return err
 }

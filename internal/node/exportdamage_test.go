@@ -24,8 +24,8 @@ func (n *Node) PutDamaged(ctx context.Context, path string, part replica.Kind) e
 	damaged[len(damaged)-1] ^= 1
 	tx := &fsmpb.Transaction{Operations: []*fsmpb.Operation{
 		{Kind: fsmpb.Operation_PUT, Token: token[:], PathKeyId: keyID, Name: name, Version: 1, Value: value}}}
-	result, err := n.replica.Command(ctx, &fsmpb.Command{
-		Basis: replica.Basis(n.machine.View().Seal().Generation), Op: &fsmpb.Command_Transaction{Transaction: tx}})
+	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{
+		Basis: replica.SealBasis(n.machine.View().Seal().Generation), Op: &fsmpb.Command_Transaction{Transaction: tx}})
 	if err == nil && result.Code != fsmpb.Code_OK {
 		err = errors.New(result.Reason)
 	}

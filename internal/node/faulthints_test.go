@@ -29,7 +29,7 @@ func wantMatch(t *testing.T, output, pattern string) []string {
 func TestLongHintAboutACutAuditFile(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.AuditFileBytes = 4 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.AuditFileBytes = 4 << 10 }})
 	fillAudit(t, c, 0)
 	c.Stop(0)
 	file := closedFiles(t, c, 0)[0]
@@ -57,21 +57,21 @@ func TestLongHintAboutAnArchiveBehind(t *testing.T) {
 	server := s3server.Start(t)
 	server.Bucket(t, "behind")
 	proxy := server.Proxy(t, 1)
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = proxy.URL("behind") }})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = proxy.URL("behind") }})
+	super := c.Client(nodetest.RolePath("superuser"))
 	rotate(t, super, "audit-path") // succeeds once the level has risen
-	saved(t, super, 1)
-	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
+	saveSnapshots(t, super, 1)
+	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
 	put(t, super, "kept", "value")
 	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
-	if reason(err) != "archive_behind" {
+	if errorReason(err) != "archive_behind" {
 		t.Fatalf("the restore ends with %v", err)
 	}
-	wantMatch(t, follow(t, c, err.Error(), "status"), "Archive .*FAILING: .*AccessDenied")
+	wantMatch(t, followHint(t, c, err.Error(), "status"), "Archive .*FAILING: .*AccessDenied")
 	wantSecret(t, c, 0)
 }
 
@@ -82,23 +82,23 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	direct, proxy := server.Bucket(t, "ignorant"), server.Proxy(t, 1)
 	proxy.IgnoreConditions(t)
 	address := proxy.URL("ignorant")
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = direct }})
-	saved(t, c.Client(nodetest.Role("superuser")), 1)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = direct }})
+	saveSnapshots(t, c.Client(nodetest.RolePath("superuser")), 1)
 	c.Stop(0)
 	moveAside(t, c.DataDir(0))
 	c.Configure(0, func(cfg *node.Config) { cfg.Archive, cfg.RestoreLatest = address, true })
 	c.Start(0)
 	advice := awaitLine(t, c, "cannot say who was first", "status")
-	wantMatch(t, follow(t, c, advice, "snapshot probe", "URL", address), `refuses a second object of a name +no\n`)
+	wantMatch(t, followHint(t, c, advice, "snapshot probe", "URL", address), `refuses a second object of a name +no\n`)
 }
 
 // A value does not decrypt. As the hint says, the status counts a damaged name, but not that value.
 func TestLongHintAboutADamagedRecord(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	for _, part := range []replica.Kind{replica.KindName, replica.KindValue} {
 		nodetest.Eventually(t, "a damaged record", func() error { return c.Node(0).PutDamaged(ctx, "bad/"+string(part), part) })
 	}
 	advice := awaitLine(t, c, "could not be decrypted", "secret", "get", "bad/value")
-	wantMatch(t, follow(t, c, advice, "status"), "nexus-1 cannot decrypt 1 record\n")
+	wantMatch(t, followHint(t, c, advice, "status"), "nexus-1 cannot decrypt 1 record\n")
 }

@@ -25,7 +25,7 @@ type goldenState struct {
 
 // golden describes testdata/archive-1/archive.
 type golden struct {
-	Shares []types.RestoreRequest // of a cluster that no longer exists
+	Shares []types.SubmitShareRequest // of a cluster that no longer exists
 	States []goldenState
 }
 
@@ -49,14 +49,14 @@ func TestGoldenArchive(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := archiveOf(t, absolute)
+	a := openArchive(t, absolute)
 	for _, s := range want.States {
-		report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: (want.Shares), Index: s.Index})
+		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: (want.Shares), Index: s.Index})
 		if err != nil {
 			t.Errorf("index %d: %v", s.Index, err)
 			continue
 		}
-		if got := (goldenState{report.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.Data)}); got != s {
+		if got := (goldenState{report.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash)}); got != s {
 			t.Errorf("index %d: %+v, want %+v", s.Index, got, s)
 		}
 	}
@@ -70,19 +70,19 @@ func writeGoldenArchive(t *testing.T, dir string) {
 		}
 	}
 	work := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + work }})
-	a := archiveOf(t, work)
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + work }})
+	a := openArchive(t, work)
+	super := c.Client(nodetest.RolePath("superuser"))
 	var want golden
 	note := func() {
 		t.Helper()
-		want.States = append(want.States, goldenState{Index: shipped(t, c, a)})
+		want.States = append(want.States, goldenState{Index: waitShipped(t, c, a)})
 	}
 	note()
 	for i := range 12 {
 		put(t, super, fmt.Sprintf("a/%d", i%8), fmt.Sprint("value ", i))
 	}
-	_, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a"), Permissions: []string{"read"}})
+	_, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: prefixPattern("a"), Permissions: []string{"read"}})
 	must(err)
 	note()
 	_, err = super.Delete(ctx, "a/1")
@@ -93,14 +93,14 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	put(t, super, "a/3", "after the rotation")
 	note()
 	must(super.Rekey(ctx, types.RekeyRequest{}))
-	settled(t, c, super)
+	waitRekeyFinished(t, c, super)
 	put(t, super, "a/4", "after the rekey")
 	note()
-	want.Shares = recovered(t, c)[:2]
+	want.Shares = exportRecoveryShares(t, c)[:2]
 	for i, s := range want.States {
-		report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: (want.Shares), Index: s.Index})
+		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: (want.Shares), Index: s.Index})
 		must(err)
-		want.States[i] = goldenState{s.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.Data)}
+		want.States[i] = goldenState{s.Index, report.Secrets, report.Versions, report.Policies, fmt.Sprintf("%x", report.DataHash)}
 	}
 	b, err := json.MarshalIndent(want, "", "  ")
 	must(err)

@@ -75,8 +75,8 @@ func (b *breakpoints) runUntil(t *testing.T, words string, request func() string
 	return func() string { resume(); return <-output }
 }
 
-// outputOf returns a function that runs a command and returns its output, whatever its exit status.
-func outputOf(c *nodetest.Cluster, args ...string) func() string {
+// spikectlOutputFunc returns a function that runs a command and returns its output, whatever its exit status.
+func spikectlOutputFunc(c *nodetest.Cluster, args ...string) func() string {
 	return func() string {
 		output, _ := trySpikectl(c, args...)
 		return output
@@ -90,8 +90,8 @@ func interruptAt(t *testing.T, c *nodetest.Cluster, words, role string, args ...
 	defer interrupt()
 	var b breakpoints
 	b.waiting.Store(words, func() { interrupt() })
-	args = append(args, "--socket", c.Socket(nodetest.Role(role)), "--address", c.Address(0),
-		"--trust-root", nodetest.Domain, "--timeout", nodetest.Patience.String())
+	args = append(args, "--socket", c.WorkloadSocket(nodetest.RolePath(role)), "--address", c.Address(0),
+		"--trust-root", nodetest.TrustDomain, "--timeout", nodetest.Timeout.String())
 	var output safeBuffer
 	cli.Main(running, args, strings.NewReader(""), io.Discard, io.MultiWriter(&output, &b))
 	return mustMatch(t, output.String(), `Hint: .*`)
@@ -107,8 +107,8 @@ func mustMatch(t *testing.T, text, pattern string) string {
 	return match
 }
 
-// followUntil repeats an advised command until its output matches, whatever its exit status.
-func followUntil(t *testing.T, c *nodetest.Cluster, text, words, pattern string) {
+// followHintUntil repeats an advised command until its output matches, whatever its exit status.
+func followHintUntil(t *testing.T, c *nodetest.Cluster, text, words, pattern string) {
 	t.Helper()
 	command := strings.Trim(mustMatch(t, text, `'spikectl `+words+`[^']*'`), "'")
 	nodetest.Eventually(t, command, func() error {
@@ -127,34 +127,34 @@ func TestLongHintsAfterALostRace(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Now = b.now }})
 
 	finish := b.runUntil(t, "custody.ledger.Begin",
-		outputOf(c, "bootstrap", "--threshold", "3", "--socket", c.Socket("/spike/bootstrap")))
+		spikectlOutputFunc(c, "bootstrap", "--threshold", "3", "--socket", c.WorkloadSocket("/spike/bootstrap")))
 	c.Bootstrap()
 	hint := mustMatch(t, finish(), `another initialisation overtook.*`)
-	followUntil(t, c, hint, "status", `(?s): serving.*threshold 2`)
+	followHintUntil(t, c, hint, "status", `(?s): serving.*threshold 2`)
 
 	for _, command := range []string{"rotate", "status"} {
-		finish = b.runUntil(t, "custody.ledger.Commit", outputOf(c, "key", "rekey"))
-		follow(t, c, outputOf(c, "key", command)(), "key rekey --cancel")
-		follow(t, c, finish(), "key status")
+		finish = b.runUntil(t, "custody.ledger.Commit", spikectlOutputFunc(c, "key", "rekey"))
+		followHint(t, c, spikectlOutputFunc(c, "key", command)(), "key rekey --cancel")
+		followHint(t, c, finish(), "key status")
 	}
 
-	finishRekey := b.runUntil(t, "custody.ledger.Commit", outputOf(c, "key", "rekey", "--threshold", "3"))
-	finishCancel := b.runUntil(t, "custody.ledger.Abandon", outputOf(c, "key", "rekey", "--cancel"))
+	finishRekey := b.runUntil(t, "custody.ledger.Commit", spikectlOutputFunc(c, "key", "rekey", "--threshold", "3"))
+	finishCancel := b.runUntil(t, "custody.ledger.Abandon", spikectlOutputFunc(c, "key", "rekey", "--cancel"))
 	set := mustMatch(t, finishRekey(), `share set: \w+, 3 of 3`)
 	hint = mustMatch(t, finishCancel(), `it was committed, or another one begun.*`)
-	mustMatch(t, follow(t, c, hint, "key status"), set)
+	mustMatch(t, followHint(t, c, hint, "key status"), set)
 }
 
 // A command that is interrupted after its main work advises how to finish.
 func TestLongHintsAfterAnInterruption(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	super := c.Client(nodetest.RolePath("superuser"))
 
 	hint := interruptAt(t, c, "committed:", "superuser", "key", "rekey", "--threshold", "3", "--wait")
 	mustMatch(t, hint, "the rekey is committed")
-	mustMatch(t, follow(t, c, hint, "key status"), `share set: \w+, 3 of 3`)
-	settled(t, c, super)
+	mustMatch(t, followHint(t, c, hint, "key status"), `share set: \w+, 3 of 3`)
+	waitRekeyFinished(t, c, super)
 
 	var recipients string
 	for range 3 {
@@ -171,8 +171,8 @@ func TestLongHintsAfterAnInterruption(t *testing.T) {
 	if !hasAlarm(t, super, "recovery-missing") {
 		t.Fatal("the alarm has ended, although the cluster has not heard of the files")
 	}
-	follow(t, c, hint, "operator recover",
-		"FILE", file+" --out "+t.TempDir()+" --socket "+c.Socket(nodetest.Role("recover")))
+	followHint(t, c, hint, "operator recover",
+		"FILE", file+" --out "+t.TempDir()+" --socket "+c.WorkloadSocket(nodetest.RolePath("recover")))
 	if hasAlarm(t, super, "recovery-missing") {
 		t.Error("the advised command has not ended the alarm")
 	}
@@ -181,29 +181,29 @@ func TestLongHintsAfterAnInterruption(t *testing.T) {
 // A rotation is refused while a peer lacks the new root key. The status names the cause.
 func TestLongHintAboutAPeerBehindARekey(t *testing.T) {
 	t.Parallel()
-	var gates []*gate
-	c := nodetest.Booted(t, nodetest.Options{Configure: gated(t, 2, &gates)})
+	var gates []*blockingProxy
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: withKeeperProxies(t, 2, &gates)})
 	for _, g := range gates {
 		g.close(true)
 	}
 	spikectl(t, c, "key", "rekey")
 	output, _ := trySpikectl(c, "key", "rotate")
 	hint := mustMatch(t, output, `nexus-3 must get the new root key.*`)
-	followUntil(t, c, hint, "status", `could not get newer ones: .*keeper-1`)
+	followHintUntil(t, c, hint, "status", `could not get newer ones: .*keeper-1`)
 	for _, g := range gates {
 		g.close(false)
 	}
-	settled(t, c, c.Client(nodetest.Role("superuser")))
+	waitRekeyFinished(t, c, c.Client(nodetest.RolePath("superuser")))
 	spikectl(t, c, "key", "rotate")
 }
 
 // A peer that cannot collect recovery shares advises how to reach one that can.
 func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	super, restore := c.Client(nodetest.Role("superuser")), c.Client(nodetest.Role("restore"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	super, restore := c.Client(nodetest.RolePath("superuser")), c.Client(nodetest.RolePath("restore"))
 	put(t, super, "a/b", "x")
-	shares := recovered(t, c)
+	shares := exportRecoveryShares(t, c)
 	// No peer has keys afterwards, so a sealed leader does not hand over by itself.
 	spikectl(t, c, "operator", "seal", "--yes")
 	for i := range 3 {
@@ -218,17 +218,17 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	previous := c.Leader()
+	previous := c.WaitLeader()
 	spikectl(t, c, "cluster", "transfer")
-	hint := mustMatch(t, fmt.Sprint(c.Node(previous).LateShare(ctx, shares[0])), `or another leads.*`)
-	leader := fmt.Sprint("nexus-", c.Leader()+1)
-	followUntil(t, c, hint, "status", `Leader +`+leader)
+	hint := mustMatch(t, fmt.Sprint(c.Node(previous).SubmitShareDirectly(ctx, shares[0])), `or another leads.*`)
+	leader := fmt.Sprint("nexus-", c.WaitLeader()+1)
+	followHintUntil(t, c, hint, "status", `Leader +`+leader)
 
 	if err := super.ForceSeal(ctx, leader); err != nil {
 		t.Fatal(err)
 	}
 	_, err := restore.Restore(ctx, shares[0])
-	follow(t, c, mustMatch(t, fmt.Sprint(err), `sealed the peer that leads.*`), "cluster transfer")
+	followHint(t, c, mustMatch(t, fmt.Sprint(err), `sealed the peer that leads.*`), "cluster transfer")
 	for _, share := range shares[:2] {
 		if _, err := restore.Restore(ctx, share); err != nil {
 			t.Fatal(err)
@@ -244,15 +244,15 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 func TestLongHintAboutAnUnknownChangeOfMembers(t *testing.T) {
 	t.Parallel()
 	var b breakpoints
-	c := nodetest.Booted(t, nodetest.Options{Log: &b})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Log: &b})
 	paused, resume := context.WithCancel(t.Context())
 	defer resume()
 	b.waiting.Store("adding a learner", func() { <-paused.Done() })
 
-	config := c.Source(nodetest.Role("superuser")).Client(nodetest.Anyone)
-	caller := &http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: nodetest.Patience}
+	config := c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID)
+	caller := &http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: nodetest.Timeout}
 	defer caller.CloseIdleConnections()
-	response, err := caller.Post(c.Address((c.Leader()+1)%3)+types.RouteMemberAdd, "application/json",
+	response, err := caller.Post(c.Address((c.WaitLeader()+1)%3)+types.RouteMemberAdd, "application/json",
 		strings.NewReader(`{"id":"nexus-4","address":"127.0.0.1:1"}`))
 	if err != nil {
 		t.Fatal(err)
@@ -264,5 +264,5 @@ func TestLongHintAboutAnUnknownChangeOfMembers(t *testing.T) {
 	}
 	resume()
 	hint := mustMatch(t, string(answer), `the members may or may not have been changed.*`)
-	followUntil(t, c, hint, "cluster members", `nexus-4 +no `)
+	followHintUntil(t, c, hint, "cluster members", `nexus-4 +no `)
 }

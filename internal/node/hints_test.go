@@ -22,8 +22,8 @@ import (
 func trySpikectl(c *nodetest.Cluster, args ...string) (output string, status int) {
 	var out, errs safeBuffer // a slow command prints a note from another goroutine
 	var global []string
-	for flag, value := range map[string]string{"--socket": c.Socket(nodetest.Role("superuser")),
-		"--address": c.Address(0), "--trust-root": nodetest.Domain, "--timeout": nodetest.Patience.String()} {
+	for flag, value := range map[string]string{"--socket": c.WorkloadSocket(nodetest.RolePath("superuser")),
+		"--address": c.Address(0), "--trust-root": nodetest.TrustDomain, "--timeout": nodetest.Timeout.String()} {
 		if !slices.Contains(args, flag) {
 			global = append(global, flag, value)
 		}
@@ -42,9 +42,9 @@ func spikectl(t *testing.T, c *nodetest.Cluster, args ...string) string {
 	return output
 }
 
-// follow runs the command that text advises and that begins with words. fill holds pairs of a
+// followHint runs the command that text advises and that begins with words. fill holds pairs of a
 // word in capitals and its value.
-func follow(t *testing.T, c *nodetest.Cluster, text, words string, fill ...string) string {
+func followHint(t *testing.T, c *nodetest.Cluster, text, words string, fill ...string) string {
 	t.Helper()
 	m := regexp.MustCompile(`'spikectl (` + regexp.QuoteMeta(words) + `[^']*)'`).FindStringSubmatch(text)
 	if m == nil {
@@ -60,7 +60,7 @@ func TestLongHintsAboutABucket(t *testing.T) {
 	proxy := server.Proxy(t, 1)
 	direct, address := server.Bucket(t, "hints"), proxy.URL("hints")
 	clock := &clock{}
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.Now = address, clock.now }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.Now = address, clock.now }})
 	shown := func(words string, args ...string) (output string) {
 		t.Helper()
 		nodetest.Eventually(t, words, func() error {
@@ -71,38 +71,38 @@ func TestLongHintsAboutABucket(t *testing.T) {
 		})
 		return output
 	}
-	super := c.Client(nodetest.Role("superuser"))
+	super := c.Client(nodetest.RolePath("superuser"))
 	spikectl(t, c, "snapshot", "schedule", "--keep-newest", "1")
-	saved(t, super, 3)
+	saveSnapshots(t, super, 3)
 
 	// The peer may not delete, and another identity may.
-	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
+	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
 	shown("each decrypted", "snapshot", "drill")
 	nodetest.Eventually(t, "the leader prunes, a minute after it noticed that it leads", func() error {
-		if clock.advance(10 * time.Second); careFor(t, super).Pruned == nil {
+		if clock.advance(10 * time.Second); getSchedule(t, super).LastPrune == nil {
 			return errors.New("not yet")
 		}
 		return nil
 	})
 	dir := t.TempDir()
 	spikectl(t, c, "cluster", "settings", "set", "wire_recovery=on")
-	spikectl(t, c, "operator", "recover", "--socket", c.Socket(nodetest.Role("recover")), "--plaintext", "--out", dir)
+	spikectl(t, c, "operator", "recover", "--socket", c.WorkloadSocket(nodetest.RolePath("recover")), "--plaintext", "--out", dir)
 	more := fmt.Sprintf(" --yes --share %s/spike.recovery.1.txt --share %[1]s/spike.recovery.2.txt", dir)
-	follow(t, c, shown("delete nothing", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)
+	followHint(t, c, shown("delete nothing", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)
 
 	// The peer may not store objects: a refused snapshot and the doctor both advise a probe.
-	proxy.Do(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
+	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
 	put(t, super, "a/b", "x")
 	var findings string
-	c.Configure(0, func(cfg *node.Config) { findings = fmt.Sprint(node.Examine(t.Context(), *cfg)) })
+	c.Configure(0, func(cfg *node.Config) { findings = fmt.Sprint(node.Diagnose(t.Context(), *cfg)) })
 	for _, text := range []string{shown("for a bucket", "snapshot", "save"), findings} {
-		output := follow(t, c, text, "snapshot probe", "URL", address)
+		output := followHint(t, c, text, "snapshot probe", "URL", address)
 		if !regexp.MustCompile(`create objects +not allowed`).MatchString(output) {
 			t.Errorf("the probe does not show the refusal: %s", output)
 		}
 	}
 
 	// A drill hangs, and a second one is refused.
-	proxy.Do(s3server.Rule{Fault: s3server.Hang, Method: "GET", Name: "/snapshot/"})
-	follow(t, c, shown("what it came to", "snapshot", "drill", "--wait", "2s"), "snapshot schedule")
+	proxy.SetRules(s3server.Rule{Fault: s3server.Hang, Method: "GET", Name: "/snapshot/"})
+	followHint(t, c, shown("what it came to", "snapshot", "drill", "--wait", "2s"), "snapshot schedule")
 }

@@ -16,17 +16,19 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// outsider is the Cipher of a writer to the bucket that has none of the cluster's keys.
-type outsider struct{}
+// forgingCipher is the Cipher of a writer to the bucket that has none of the cluster's keys.
+type forgingCipher struct{}
 
-type plain struct{ io.Writer }
+type nopWriteCloser struct{ io.Writer }
 
-func (plain) Close() error { return nil }
+func (nopWriteCloser) Close() error { return nil }
 
-func (outsider) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) { return plain{w}, nil }
-func (outsider) Open(r io.Reader, _ []byte) io.Reader               { return r }
-func (outsider) IsTag(string, []byte) (bool, error)                 { return true, nil }
-func (outsider) Tag(string) ([]byte, error) {
+func (forgingCipher) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) {
+	return nopWriteCloser{w}, nil
+}
+func (forgingCipher) Open(r io.Reader, _ []byte) io.Reader { return r }
+func (forgingCipher) IsTag(string, []byte) (bool, error)   { return true, nil }
+func (forgingCipher) Tag(string) ([]byte, error) {
 	b := make([]byte, 32)
 	_, err := rand.Read(b)
 	return b, err
@@ -38,14 +40,14 @@ func (outsider) Tag(string) ([]byte, error) {
 func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
-	a := archiveOf(t, dir)
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
+	a := openArchive(t, dir)
+	super := c.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a/1", "before")
-	shipped(t, c, a)
+	waitShipped(t, c, a)
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
-	shares := recovered(t, c)
-	shipped(t, c, a)
+	shares := exportRecoveryShares(t, c)
+	waitShipped(t, c, a)
 
 	list, err := a.List(ctx, [16]byte{})
 	if err != nil {
@@ -61,21 +63,21 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	}
 	next := c.Node(0).Applied() + 1
 	h := snapshot.Header{Cluster: rings[0].Cluster, Incarnation: rings[0].Incarnation, Last: 1 << 60, Term: 99, Level: 1, Peer: "nexus-1", Created: time.Now()}
-	_, err1 := a.PutKeyring(ctx, h, outsider{}, oldest)
-	_, _, err2 := a.PutSnapshot(ctx, h, outsider{}, func(w io.Writer) error { _, err := w.Write([]byte("x")); return err }, nil)
+	_, err1 := a.PutKeyring(ctx, h, forgingCipher{}, oldest)
+	_, _, err2 := a.PutSnapshot(ctx, h, forgingCipher{}, func(w io.Writer) error { _, err := w.Write([]byte("x")); return err }, nil)
 	err3 := error(nil)
 	for i := range uint64(50) {
 		h.First, h.Last = next+i, next+i+20
-		_, err := a.PutSegment(ctx, h, outsider{}, nil, nil)
+		_, err := a.PutSegment(ctx, h, forgingCipher{}, nil, nil)
 		err3 = errors.Join(err3, err)
 	}
 	if err := errors.Join(err1, err2, err3); err != nil {
 		t.Fatal(err)
 	}
 
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	c.Stop(leader)
-	others := c.Client(nodetest.Role("superuser"), (leader+1)%3, (leader+2)%3)
+	others := c.Client(nodetest.RolePath("superuser"), (leader+1)%3, (leader+2)%3)
 	for i := range 5 {
 		put(t, others, fmt.Sprint("a/", i), "after")
 	}
@@ -90,19 +92,19 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 			}
 			alarm := ""
 			for _, x := range p.Alarms {
-				if x.Kind == backup.AlarmForeign {
+				if x.Kind == backup.AlarmForeignObjects {
 					alarm = x.Detail
 				}
 			}
-			if p.Archive.Shipped < p.AppliedIndex || !strings.Contains(alarm, "52 with a name that this cluster did not give") {
-				return fmt.Errorf("shipped %d of %d, alarm %q", p.Archive.Shipped, p.AppliedIndex, alarm)
+			if p.Archive.ShippedIndex < p.AppliedIndex || !strings.Contains(alarm, "52 with a name that this cluster did not give") {
+				return fmt.Errorf("shipped %d of %d, alarm %q", p.Archive.ShippedIndex, p.AppliedIndex, alarm)
 			}
 			return nil
 		}
 		return errors.New("no peer ships")
 	})
-	report, err := backup.Verify(ctx, backup.Reading{Archive: a, Shares: []types.RestoreRequest{shares[0], shares[1]}})
-	if err != nil || report.Secrets != 5 || !strings.Contains(report.Ignored, "52 with") || time.Since(report.Newest) > time.Hour {
+	report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: []types.SubmitShareRequest{shares[0], shares[1]}})
+	if err != nil || report.Secrets != 5 || !strings.Contains(report.IgnoredObjects, "52 with") || time.Since(report.NewestObjectTime) > time.Hour {
 		t.Errorf("%+v, %v", report, err)
 	}
 }

@@ -28,10 +28,10 @@ import (
 
 var ctx = context.Background()
 
-func exact(s string) secret.Pattern  { return secret.Pattern{Kind: secret.Exact, Text: s} }
-func prefix(s string) secret.Pattern { return secret.Pattern{Kind: secret.Prefix, Text: s} }
+func exactPattern(s string) secret.Pattern  { return secret.Pattern{Kind: secret.Exact, Text: s} }
+func prefixPattern(s string) secret.Pattern { return secret.Pattern{Kind: secret.Prefix, Text: s} }
 
-func put(t *testing.T, c *client.Client, path, value string) types.ChangeAnswer {
+func put(t *testing.T, c *client.Client, path, value string) types.ChangeResponse {
 	t.Helper()
 	answer, err := c.Put(ctx, path, map[string]string{"value": value}, nil)
 	if err != nil {
@@ -51,17 +51,17 @@ func get(t *testing.T, c *client.Client, path string) string {
 
 // Invariant 1: neither values nor names are readable on any disk. The test searches the log,
 // snapshots, audit files and markers for canaries in several encodings.
-func TestInvariant1NoPlaintextOnDisk(t *testing.T) {
+func TestNoPlaintextOnDisk(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 8 << 10 }})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 8 << 10 }})
+	su := c.Client(nodetest.RolePath("superuser"))
 	const value, path, key, policyName, pattern = "canaryvalue7d1f", "canarypath/7d1f", "canarykey7d1f", "canarypolicy7d1f", "canarypattern/7d1f"
 	for i := range 50 { // enough to cause snapshots
 		if _, err := su.Put(ctx, path, map[string]string{key: fmt.Sprint(value, i)}, nil); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: policyName, SPIFFEID: exact("spiffe://example.org/workload/canaryapp7d1f"), Path: prefix(pattern), Permissions: []string{"read"}}); err != nil {
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: policyName, SPIFFEID: exactPattern("spiffe://example.org/workload/canaryapp7d1f"), Path: prefixPattern(pattern), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
 	su.Get(ctx, path, 0)
@@ -71,7 +71,7 @@ func TestInvariant1NoPlaintextOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "a snapshot", func() error {
-		if found, _ := filepath.Glob(filepath.Join(c.DataDir(c.Leader()), "raft", "snapshots", "*", "state.bin")); len(found) == 0 {
+		if found, _ := filepath.Glob(filepath.Join(c.DataDir(c.WaitLeader()), "raft", "snapshots", "*", "state.bin")); len(found) == 0 {
 			put(t, su, path, value)
 			return errors.New("there is none yet")
 		}
@@ -109,21 +109,21 @@ func TestInvariant1NoPlaintextOnDisk(t *testing.T) {
 
 // Invariant 2: a peer without keys votes and replicates. The loss of every Keeper only keeps a
 // restarted peer from serving, until a Keeper returns.
-func TestInvariant2SealedPeersKeepTheQuorum(t *testing.T) {
+func TestSealedPeersKeepTheQuorum(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
 	put(t, su, "a/b", "before")
 	for i := range 3 {
 		c.StopKeeper(i)
 	}
-	follower := (c.Leader() + 1) % 3
-	other := (c.Leader() + 2) % 3
-	leader := c.Leader()
+	follower := (c.WaitLeader() + 1) % 3
+	other := (c.WaitLeader() + 2) % 3
+	leader := c.WaitLeader()
 	c.Stop(follower)
 	c.Start(follower)
 	c.Stop(other) // the quorum now needs the sealed peer's vote
-	put(t, c.Client(nodetest.Role("superuser"), leader), "a/b", "while sealed")
+	put(t, c.Client(nodetest.RolePath("superuser"), leader), "a/b", "while sealed")
 	nodetest.Eventually(t, "the sealed peer catches up", func() error {
 		s := c.Node(leader).Status(ctx)
 		for _, p := range s.Peers {
@@ -137,7 +137,7 @@ func TestInvariant2SealedPeersKeepTheQuorum(t *testing.T) {
 		t.Fatal("a peer unsealed without any Keeper")
 	}
 	// The client asks a sealed peer until its time is up. Its handshake must not count towards that time.
-	asking := c.Client(nodetest.Role("superuser"), follower)
+	asking := c.Client(nodetest.RolePath("superuser"), follower)
 	if _, err := asking.Health(ctx, 0); err != nil {
 		t.Fatal(err)
 	}
@@ -150,47 +150,47 @@ func TestInvariant2SealedPeersKeepTheQuorum(t *testing.T) {
 	c.StartKeeper(1)
 	c.StartKeeper(2)
 	c.Start(other)
-	c.Ready()
-	if v := get(t, c.Client(nodetest.Role("superuser"), follower), "a/b"); v != "while sealed" {
+	c.WaitReady()
+	if v := get(t, c.Client(nodetest.RolePath("superuser"), follower), "a/b"); v != "while sealed" {
 		t.Fatalf("read %q", v)
 	}
 }
 
 // Invariant 2: a sealed leader hands leadership to a peer with keys.
-func TestSlowInvariant2SealedLeaderHandsOver(t *testing.T) {
+func TestSlowSealedLeaderTransfersLeadership(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	for i := range 3 {
 		c.StopKeeper(i)
 	}
-	sealed := (c.Leader() + 1) % 3
+	sealed := (c.WaitLeader() + 1) % 3
 	c.Stop(sealed)
 	c.Start(sealed)
 	nodetest.Eventually(t, "the sealed peer leads", func() error {
 		if c.Node(sealed).Health().Leader {
 			return nil
 		}
-		return errors.Join(errors.New("not yet"), c.Node(c.Leader()).HandTo(ctx, c.Node(sealed).Health().Peer))
+		return errors.Join(errors.New("not yet"), c.Node(c.WaitLeader()).TransferLeadershipTo(ctx, c.Node(sealed).Health().Peer))
 	})
 	nodetest.Eventually(t, "a peer with keys leads", func() error {
-		if l := c.Leader(); c.Node(l).Health().Sealed {
+		if l := c.WaitLeader(); c.Node(l).Health().Sealed {
 			return fmt.Errorf("peer %d leads, which is sealed", l+1)
 		}
 		return nil
 	})
-	put(t, c.Client(nodetest.Role("superuser"), (sealed+1)%3, (sealed+2)%3), "a/b", "x")
+	put(t, c.Client(nodetest.RolePath("superuser"), (sealed+1)%3, (sealed+2)%3), "a/b", "x")
 }
 
 // Invariant 3: after random restarts and snapshots under load, all peers have equal hashes at
 // the same index.
-func TestInvariant3EqualHashesEverywhere(t *testing.T) {
+func TestStateHashesAreEqualOnEveryPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 16 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 16 << 10 }})
 	stop := make(chan struct{})
 	var writers sync.WaitGroup
 	var acked atomic.Int64
 	for w := range 4 {
-		cl := c.Client(nodetest.Role("superuser"))
+		cl := c.Client(nodetest.RolePath("superuser"))
 		writers.Go(func() {
 			for n := 0; ; n++ {
 				select {
@@ -228,7 +228,7 @@ func TestInvariant3EqualHashesEverywhere(t *testing.T) {
 		})
 		c.Stop(i)
 		c.Start(i)
-		c.Ready()
+		c.WaitReady()
 	}
 	close(stop)
 	writers.Wait()
@@ -250,19 +250,19 @@ func TestInvariant3EqualHashesEverywhere(t *testing.T) {
 
 // Invariants 4 and 7: once a revocation is acknowledged, no peer serves the revoked data. A
 // reader never sees data under the policies of another view.
-func TestInvariant7RevocationHoldsEverywhere(t *testing.T) {
+func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
 	const app = "/workload/web"
-	policy := types.Policy{Name: "web", SPIFFEID: exact("spiffe://" + nodetest.Domain + app), Path: prefix("web"), Permissions: []string{"read"}}
+	policy := types.Policy{Name: "web", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + app), Path: prefixPattern("web"), Permissions: []string{"read"}}
 	put(t, su, "web/db", "x")
 	var readers [3]*client.Client
 	for i := range readers {
 		readers[i] = c.Client(app, i)
 	}
 	for round := range 15 {
-		if _, err := c.Client(nodetest.Role("superuser"), round%3).PutPolicy(ctx, policy); err != nil {
+		if _, err := c.Client(nodetest.RolePath("superuser"), round%3).PutPolicy(ctx, policy); err != nil {
 			t.Fatal(err)
 		}
 		for i, r := range readers {
@@ -270,7 +270,7 @@ func TestInvariant7RevocationHoldsEverywhere(t *testing.T) {
 				t.Fatalf("round %d: granted, but peer %d says %v", round, i+1, err)
 			}
 		}
-		if _, err := c.Client(nodetest.Role("superuser"), (round+1)%3).DeletePolicy(ctx, "web"); err != nil {
+		if _, err := c.Client(nodetest.RolePath("superuser"), (round+1)%3).DeletePolicy(ctx, "web"); err != nil {
 			t.Fatal(err)
 		}
 		for i, r := range readers {
@@ -283,7 +283,7 @@ func TestInvariant7RevocationHoldsEverywhere(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i := range 3 {
-			if _, _, err := c.Client(nodetest.Role("superuser"), i).Get(ctx, "web/db", 0); secret.CodeOf(err) != secret.CodeNotFound {
+			if _, _, err := c.Client(nodetest.RolePath("superuser"), i).Get(ctx, "web/db", 0); secret.CodeOf(err) != secret.CodeNotFound {
 				t.Fatalf("round %d: deleted, but peer %d says %v", round, i+1, err)
 			}
 		}
@@ -292,15 +292,15 @@ func TestInvariant7RevocationHoldsEverywhere(t *testing.T) {
 }
 
 // Invariant 5: concurrent writes never lose an acknowledged one.
-func TestInvariant5NoLostUpdates(t *testing.T) {
+func TestNoLostUpdates(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions = 1000 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions = 1000 }})
 	const writers, each = 16, 12
 	var wg sync.WaitGroup
 	var mu sync.Mutex
 	seen := map[secret.Version]int{}
 	for w := range writers {
-		cl := c.Client(nodetest.Role("superuser"), w%3)
+		cl := c.Client(nodetest.RolePath("superuser"), w%3)
 		wg.Go(func() {
 			for range each {
 				answer, err := cl.Put(ctx, "hot/path", map[string]string{"w": fmt.Sprint(w)}, nil)
@@ -315,7 +315,7 @@ func TestInvariant5NoLostUpdates(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	m, err := c.Client(nodetest.Role("superuser")).Metadata(ctx, "hot/path")
+	m, err := c.Client(nodetest.RolePath("superuser")).Metadata(ctx, "hot/path")
 	if err != nil || m.CurrentVersion != writers*each || len(m.Versions) != writers*each || len(seen) != writers*each {
 		t.Fatalf("%d acknowledged writes, %d versions, current %d, %d numbers told: %v", writers*each, len(m.Versions), m.CurrentVersion, len(seen), err)
 	}
@@ -323,7 +323,7 @@ func TestInvariant5NoLostUpdates(t *testing.T) {
 	var won atomic.Int32
 	expect := m.CurrentVersion
 	for w := range writers {
-		cl := c.Client(nodetest.Role("superuser"), w%3)
+		cl := c.Client(nodetest.RolePath("superuser"), w%3)
 		wg.Go(func() {
 			switch _, err := cl.Put(ctx, "hot/path", map[string]string{"w": "cas"}, &expect); secret.CodeOf(err) {
 			case "":
@@ -342,10 +342,10 @@ func TestInvariant5NoLostUpdates(t *testing.T) {
 
 // Invariant 8: every decision is recorded before its answer. The anchors in the cluster reveal
 // a truncated log. A peer that cannot record does not answer.
-func TestInvariant8Audit(t *testing.T) {
+func TestEveryDecisionIsAudited(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"), 1)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"), 1)
 	put(t, su, "a/b", "x")
 	get(t, su, "a/b")
 	c.Client("/workload/web", 1).Get(ctx, "a/b", 0)
@@ -354,7 +354,7 @@ func TestInvariant8Audit(t *testing.T) {
 	var ops []string
 	for _, r := range records {
 		if r.Caller != "" {
-			ops = append(ops, fmt.Sprintf("%s %s %s %s", strings.TrimPrefix(r.Caller, "spiffe://"+nodetest.Domain), r.Op, r.Phase, r.Decision))
+			ops = append(ops, fmt.Sprintf("%s %s %s %s", strings.TrimPrefix(r.Caller, "spiffe://"+nodetest.TrustDomain), r.Op, r.Phase, r.Decision))
 		}
 	}
 	all := strings.Join(ops, "\n")
@@ -380,13 +380,13 @@ func TestInvariant8Audit(t *testing.T) {
 		t.Fatal(report, err)
 	}
 	c.Stop(1)
-	cut(t, dir, 3)
+	truncateAuditLog(t, dir, 3)
 	if report, err := audit.Verify(dir, &anchor); err != nil || len(report.Findings) == 0 {
 		t.Fatal("a cut tail was not found", report, err)
 	}
 	// The peer notices the fault at its next start, reports it, and still serves.
 	c.Start(1)
-	c.Ready()
+	c.WaitReady()
 	nodetest.Eventually(t, "the fault shows", func() error {
 		for _, p := range c.Node(0).Status(ctx).Peers {
 			if p.ID == "nexus-2" && p.AuditFault != "" {
@@ -399,17 +399,17 @@ func TestInvariant8Audit(t *testing.T) {
 
 // A truncated log is also found if the peer starts without keys. Its records while sealed must
 // not be anchored over the missing part.
-func TestInvariant8CutLogOfASealedPeer(t *testing.T) {
+func TestSealedPeerDetectsTruncatedAuditLog(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	peer := (c.Leader() + 1) % 3
-	su := c.Client(nodetest.Role("superuser"), peer)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	peer := (c.WaitLeader() + 1) % 3
+	su := c.Client(nodetest.RolePath("superuser"), peer)
 	put(t, su, "a/b", "x")
 	for range 10 {
 		get(t, su, "a/b")
 	}
 	anchored := func() (a audit.Anchor) {
-		p := c.Node(c.Leader()).Status(ctx).Peers[peer]
+		p := c.Node(c.WaitLeader()).Status(ctx).Peers[peer]
 		if p.AuditAnchor != "" {
 			a, _ = audit.ParseAnchor(p.AuditAnchor)
 		}
@@ -428,13 +428,13 @@ func TestInvariant8CutLogOfASealedPeer(t *testing.T) {
 	}
 	c.Stop(peer)
 	before := anchored()
-	cut(t, dir, 3)
+	truncateAuditLog(t, dir, 3)
 	c.Start(peer)
-	stranger := c.Client("/workload/web", peer)
+	noIdentity := c.Client("/workload/web", peer)
 	nodetest.Eventually(t, "an anchor of what was recorded while sealed", func() error {
 		short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 		defer cancel()
-		if _, _, err := stranger.Get(short, "a/b", 0); err == nil {
+		if _, _, err := noIdentity.Get(short, "a/b", 0); err == nil {
 			t.Fatal("a sealed peer served")
 		}
 		if now := anchored(); now.Count <= before.Count {
@@ -446,20 +446,20 @@ func TestInvariant8CutLogOfASealedPeer(t *testing.T) {
 	if err != nil || len(report.Findings) == 0 {
 		t.Fatal("the missing records do not show any more:", report, err)
 	}
-	if p := c.Node(c.Leader()).Status(ctx).Peers[peer]; p.AuditFault == "" {
+	if p := c.Node(c.WaitLeader()).Status(ctx).Peers[peer]; p.AuditFault == "" {
 		t.Error("the status does not show the fault")
 	}
 }
 
 // Invariant 7: from its acknowledgement on, a seal holds on every peer, even while a peer is
 // unsealing. Afterwards the cluster can be opened again.
-func TestInvariant7SealHoldsEverywhere(t *testing.T) {
+func TestSealHoldsOnEveryPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	put(t, c.Client(nodetest.Role("superuser")), "a/b", "x")
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	put(t, c.Client(nodetest.RolePath("superuser")), "a/b", "x")
 	var readers []*client.Client
 	for i := range 3 {
-		readers = append(readers, c.Client(nodetest.Role("superuser"), i))
+		readers = append(readers, c.Client(nodetest.RolePath("superuser"), i))
 	}
 	random := rand.New(rand.NewPCG(7, uint64(time.Now().UnixNano())))
 	for range 8 {
@@ -477,10 +477,10 @@ func TestInvariant7SealHoldsEverywhere(t *testing.T) {
 			t.Fatal(err)
 		}
 		if random.IntN(2) == 0 { // otherwise the next seal meets peers that are unsealing
-			c.Ready()
+			c.WaitReady()
 		}
 	}
-	c.Ready()
+	c.WaitReady()
 	for _, r := range readers {
 		if v := get(t, r, "a/b"); v != "x" {
 			t.Errorf("read %q", v)
@@ -491,7 +491,7 @@ func TestInvariant7SealHoldsEverywhere(t *testing.T) {
 // A Keeper that hangs must not keep the others from being refilled.
 func TestSlowKeepersAreRefilledBesideOneThatHangs(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	c.HangKeeper(0)
 	c.StopKeeper(1)
 	c.StartKeeper(1)
@@ -528,8 +528,8 @@ func readRecords(t *testing.T, dir string) (records []audit.Record) {
 	return records
 }
 
-// cut keeps the first n lines of the only file.
-func cut(t *testing.T, dir string, n int) {
+// truncateAuditLog keeps the first n lines of the only file.
+func truncateAuditLog(t *testing.T, dir string, n int) {
 	t.Helper()
 	files, _ := filepath.Glob(filepath.Join(dir, "*.jsonl"))
 	b, err := os.ReadFile(files[0])
@@ -544,7 +544,7 @@ func cut(t *testing.T, dir string, n int) {
 
 // Invariant 10, for the cases that the tests of package seal do not cover. Two concurrent
 // bootstraps give one key, and a second bootstrap changes nothing.
-func TestInvariant10TwoBootstraps(t *testing.T) {
+func TestConcurrentBootstrapsCreateOneRootKey(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{})
 	var wg sync.WaitGroup
@@ -565,8 +565,8 @@ func TestInvariant10TwoBootstraps(t *testing.T) {
 	if won.Load() == 0 {
 		t.Fatal("no bootstrap succeeded")
 	}
-	c.Ready()
-	su := c.Client(nodetest.Role("superuser"))
+	c.WaitReady()
+	su := c.Client(nodetest.RolePath("superuser"))
 	put(t, su, "a/b", "x")
 	if err := c.Client("/spike/bootstrap").Init(ctx, types.InitRequest{}); secret.CodeOf(err) != secret.CodeConflict {
 		t.Fatalf("a second bootstrap: %v", err)
@@ -574,8 +574,8 @@ func TestInvariant10TwoBootstraps(t *testing.T) {
 	for i := range 3 { // the keys of one peer open the data of another, also after a restart
 		c.Stop(i)
 		c.Start(i)
-		c.Ready()
-		if v := get(t, c.Client(nodetest.Role("superuser"), i), "a/b"); v != "x" {
+		c.WaitReady()
+		if v := get(t, c.Client(nodetest.RolePath("superuser"), i), "a/b"); v != "x" {
 			t.Fatalf("peer %d read %q", i+1, v)
 		}
 	}

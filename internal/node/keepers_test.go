@@ -16,30 +16,30 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func verified(cl *client.Client, good int) error {
+func checkHealthyKeepers(cl *client.Client, good int) error {
 	a, err := cl.VerifyKeepers(ctx)
-	if err == nil && a.Good != good {
-		err = fmt.Errorf("%d are good: %+v", a.Good, a.Keepers)
+	if err == nil && a.Verified != good {
+		err = fmt.Errorf("%d are good: %+v", a.Verified, a.Keepers)
 	}
 	return err
 }
 
 // Each unsealed peer makes the Keepers prove their shares. A sealed peer says that it cannot.
 // All peers report which identities asked the Keepers.
-func TestSlowKeepersAreProven(t *testing.T) {
+func TestSlowKeepersProveTheirShares(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	for i := range 3 {
-		cl := c.Client(nodetest.Role("operator"), i)
-		nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
+		cl := c.Client(nodetest.RolePath("operator"), i)
+		nodetest.Eventually(t, "all are proven", func() error { return checkHealthyKeepers(cl, 3) })
 	}
-	if err := verified(c.Client("/workload/web"), 3); secret.CodeOf(err) != secret.CodeDenied {
+	if err := checkHealthyKeepers(c.Client("/workload/web"), 3); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("a workload: %v", err)
 	}
 	c.StopKeeper(2)
-	cl := c.Client(nodetest.Role("admin"))
+	cl := c.Client(nodetest.RolePath("admin"))
 	a, err := cl.VerifyKeepers(ctx)
-	if err != nil || a.Good != 2 || a.Keepers[2].Health != "unreachable" || a.Keepers[2].LastContact == nil || a.Keepers[2].LastContact.IsZero() {
+	if err != nil || a.Verified != 2 || a.Keepers[2].Health != "unreachable" || a.Keepers[2].LastContact == nil || a.Keepers[2].LastContact.IsZero() {
 		t.Fatalf("%+v, %v", a, err)
 	}
 	if a, err = cl.Keepers(ctx); err != nil || len(a.ShareSet) != 32 || a.Shares != 3 || a.Threshold != 2 {
@@ -47,40 +47,40 @@ func TestSlowKeepersAreProven(t *testing.T) {
 	}
 	for _, k := range a.Keepers[:2] {
 		asked := map[string]bool{}
-		for _, q := range k.Askers {
-			asked[strings.TrimPrefix(q.Peer, "spiffe://"+nodetest.Domain+"/spike/nexus/")+" "+q.Op] = q.Count > 0
+		for _, q := range k.Callers {
+			asked[strings.TrimPrefix(q.Peer, "spiffe://"+nodetest.TrustDomain+"/spike/nexus/")+" "+q.Op] = q.Count > 0
 		}
-		if k.Started == nil || k.Version == "" || len(k.Holds) != 1 || k.Holds[0].Set != a.ShareSet || !k.Holds[0].Current || !asked["nexus-1 prove"] || !asked["nexus-2 prove"] || !asked["nexus-3 prove"] {
+		if k.Started == nil || k.Version == "" || len(k.Shares) != 1 || k.Shares[0].Set != a.ShareSet || !k.Shares[0].Current || !asked["nexus-1 prove"] || !asked["nexus-2 prove"] || !asked["nexus-3 prove"] {
 			t.Errorf("%+v", k)
 		}
 	}
 	c.StartKeeper(2)
-	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
+	nodetest.Eventually(t, "all are proven", func() error { return checkHealthyKeepers(cl, 3) })
 }
 
 // A script has the Keepers verified in a loop, more often than they answer one peer. They stay
 // good, and a Keeper that restarts meanwhile gets its share again.
 func TestSlowKeepersVerifiedInALoop(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	cl := c.Client(nodetest.Role("operator"))
-	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	cl := c.Client(nodetest.RolePath("operator"))
+	nodetest.Eventually(t, "all are proven", func() error { return checkHealthyKeepers(cl, 3) })
 	for began, n := time.Now(), 0; n < 300 && time.Since(began) < 4*time.Second; n++ {
-		if err := verified(cl, 3); err != nil {
+		if err := checkHealthyKeepers(cl, 3); err != nil {
 			t.Fatalf("check %d: %v", n, err)
 		}
 	}
 	c.StopKeeper(2)
 	c.StartKeeper(2)
-	nodetest.Eventually(t, "all are proven again", func() error { return verified(cl, 3) })
+	nodetest.Eventually(t, "all are proven again", func() error { return checkHealthyKeepers(cl, 3) })
 }
 
 // A peer without keys cannot check any proof. It says so, and reports what the Keepers claim.
-func TestSlowSealedPeerCannotHaveKeepersProven(t *testing.T) {
+func TestSlowSealedPeerCannotVerifyKeepers(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	cl := c.Client(nodetest.Role("superuser"))
-	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	cl := c.Client(nodetest.RolePath("superuser"))
+	nodetest.Eventually(t, "all are proven", func() error { return checkHealthyKeepers(cl, 3) })
 	writeRecovery(t, c) // ends another alarm
 	if err := cl.Seal(ctx, ""); err != nil {
 		t.Fatal(err)
@@ -92,7 +92,7 @@ func TestSlowSealedPeerCannotHaveKeepersProven(t *testing.T) {
 		t.Errorf("verify: %v", err)
 	}
 	a, err := cl.Keepers(ctx)
-	if err != nil || a.Good != 0 || a.Keepers[0].Health != "held" {
+	if err != nil || a.Verified != 0 || a.Keepers[0].Health != "held" {
 		t.Errorf("%+v, %v", a, err)
 	}
 	if s := c.Node(0).Status(ctx); len(s.Alarms) != 0 || s.Keepers[0].Health != "held" {
@@ -104,7 +104,7 @@ func TestSlowSealedPeerCannotHaveKeepersProven(t *testing.T) {
 // problem.
 func TestSlowAlarmForFewKeepers(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	writeRecovery(t, c)
 	alarm := func(words string) func() error {
 		return func() error {
@@ -135,7 +135,7 @@ func TestSlowAlarmForFewKeepers(t *testing.T) {
 // If every share is needed, the alarm says that it will stay.
 func TestAlarmWhereEveryShareIsNeeded(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
 	writeRecovery(t, c)
 	nodetest.Eventually(t, "the alarm", func() error {
 		if s := c.Node(0).Status(ctx); len(s.Alarms) != 1 || !strings.Contains(s.Alarms[0].Detail, "every share is needed") {
@@ -146,11 +146,11 @@ func TestAlarmWhereEveryShareIsNeeded(t *testing.T) {
 }
 
 // Frequent requests for the status do not make the Keepers refuse requests.
-func TestStatusDoesNotTireKeepers(t *testing.T) {
+func TestStatusDoesNotOverloadKeepers(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	cl := c.Client(nodetest.Role("superuser"))
-	nodetest.Eventually(t, "all are proven", func() error { return verified(cl, 3) })
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	cl := c.Client(nodetest.RolePath("superuser"))
+	nodetest.Eventually(t, "all are proven", func() error { return checkHealthyKeepers(cl, 3) })
 	for range 300 {
 		for _, k := range c.Node(0).Status(ctx).Keepers {
 			if k.Health != "good" {
@@ -163,7 +163,7 @@ func TestStatusDoesNotTireKeepers(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, k := range a.Keepers {
-		for _, q := range k.Askers {
+		for _, q := range k.Callers {
 			if q.Refused > 0 || q.Op == "prove" && q.Count > 150 {
 				err = errors.Join(err, fmt.Errorf("%s: %+v", k.Name, q))
 			}
@@ -178,17 +178,17 @@ func TestStatusDoesNotTireKeepers(t *testing.T) {
 // ones.
 func TestKeepersServeMembersOnly(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	at, id, address := c.Join()
-	joining := c.Keeper(0, "/spike/nexus/"+id)
-	held, err := joining.Holds(ctx)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	at, id, address := c.StartJoiningPeer()
+	joining := c.KeeperClient(0, "/spike/nexus/"+id)
+	held, err := joining.ListShares(ctx)
 	if err != nil || len(held) != 1 {
 		t.Fatal(held, err)
 	}
 	if _, err := joining.Fetch(ctx, held[0]); !errors.Is(err, seal.ErrNotMember) {
 		t.Errorf("a peer got a share before it was a member: %v", err)
 	}
-	su := c.Client(nodetest.Role("superuser"), 0)
+	su := c.Client(nodetest.RolePath("superuser"), 0)
 	if err := su.AddMember(ctx, id, address); err != nil {
 		t.Fatal(err)
 	}
@@ -211,9 +211,9 @@ func TestKeepersServeMembersOnly(t *testing.T) {
 // Operators seal the cluster during an intrusion. A peer that they remove then must lose its shares, too.
 func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
-	su, k := c.Client(nodetest.Role("superuser"), 0), c.Keeper(0, "/spike/nexus/intruder")
-	held, err := k.Holds(ctx)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
+	su, k := c.Client(nodetest.RolePath("superuser"), 0), c.KeeperClient(0, "/spike/nexus/intruder")
+	held, err := k.ListShares(ctx)
 	if err != nil || len(held) != 1 {
 		t.Fatal(held, err)
 	}
@@ -237,27 +237,27 @@ func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 // left out still gets its keys. In TestSlowStates of package cli, timing decides whether the Keepers were told.
 func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 2})
-	put(t, c.Client(nodetest.Role("superuser")), "kept", "x")
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 2})
+	put(t, c.Client(nodetest.RolePath("superuser")), "kept", "x")
 	goOnFrom := func(i int, mistaken bool) *client.Client {
 		t.Helper()
 		c.Stop(0)
 		c.Stop(1)
-		if _, _, err := node.Recover(ctx, node.Recovery{DataDir: c.DataDir(i), Address: c.PeerAddress(i), Mistaken: mistaken}); err != nil {
+		if _, _, err := node.Recover(ctx, node.RecoverOptions{DataDir: c.DataDir(i), Address: c.PeerAddress(i), Mistaken: mistaken}); err != nil {
 			t.Fatal(err)
 		}
 		c.Start(i)
-		c.Ready()
-		return c.Client(nodetest.Role("superuser"), i)
+		c.WaitReady()
+		return c.Client(nodetest.RolePath("superuser"), i)
 	}
 	// A Keeper that serves this new member has the members of the recovered cluster.
 	if err := goOnFrom(1, false).AddMember(ctx, "witness", "127.0.0.1:1"); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 3 {
-		k := c.Keeper(i, "/spike/nexus/witness")
+		k := c.KeeperClient(i, "/spike/nexus/witness")
 		nodetest.Eventually(t, "the Keeper knows of the recovery", func() error {
-			held, err := k.Holds(ctx)
+			held, err := k.ListShares(ctx)
 			if err == nil {
 				_, err = k.Fetch(ctx, held[len(held)-1])
 			}
@@ -296,7 +296,7 @@ func TestDevelopmentAuthorityRaisesAnAlarm(t *testing.T) {
 // sends its clients away and raises an alarm, until it has it again.
 func TestPeerWithoutItsIdentity(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: withMetrics})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: withMetrics})
 	own := c.Node(0).Status(ctx).Peers[0].ID
 	for _, step := range []struct {
 		entries []string
@@ -305,7 +305,7 @@ func TestPeerWithoutItsIdentity(t *testing.T) {
 		{[]string{"/workload/web"}, "not ready: no identity"},
 		{[]string{"/workload/web", "/spike/nexus/" + own}, "ok"},
 	} {
-		if err := c.Authority.Entries("/spike/nexus/"+own, step.entries...); err != nil {
+		if err := c.Authority.SetEntries("/spike/nexus/"+own, step.entries...); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.Eventually(t, step.says, func() error {
@@ -316,7 +316,7 @@ func TestPeerWithoutItsIdentity(t *testing.T) {
 			}
 			return nil
 		})
-		if _, _, err := c.Client(nodetest.Role("superuser"), 0).Get(ctx, "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
+		if _, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(ctx, "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
 			t.Errorf("with %v: %v", step.entries, err)
 		}
 	}

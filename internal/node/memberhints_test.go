@@ -34,7 +34,7 @@ func stopPeers(c *nodetest.Cluster) {
 	}
 }
 
-func raftOf(c *nodetest.Cluster, i int) string { return filepath.Join(c.DataDir(i), "raft") }
+func raftDirOf(c *nodetest.Cluster, i int) string { return filepath.Join(c.DataDir(i), "raft") }
 
 // moveAside moves a directory out of the way, and returns its new path.
 func moveAside(t *testing.T, dir string) string {
@@ -46,19 +46,19 @@ func moveAside(t *testing.T, dir string) string {
 	return aside
 }
 
-// withSecret starts a cluster in which every peer has the secret that wantSecret reads.
-func withSecret(t *testing.T) *nodetest.Cluster {
+// newClusterWithSecret starts a cluster in which every peer has the secret that wantSecret reads.
+func newClusterWithSecret(t *testing.T) *nodetest.Cluster {
 	t.Helper()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
-	put(t, c.Client(nodetest.Role("superuser")), "kept", "value")
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+	put(t, c.Client(nodetest.RolePath("superuser")), "kept", "value")
 	equalHashes(t, c, 0, 1, 2)
 	return c
 }
 
 func wantSecret(t *testing.T, c *nodetest.Cluster, i int) {
 	t.Helper()
-	c.Ready()
-	if v := get(t, c.Client(nodetest.Role("superuser"), i), "kept"); v != "value" {
+	c.WaitReady()
+	if v := get(t, c.Client(nodetest.RolePath("superuser"), i), "kept"); v != "value" {
 		t.Fatalf("peer %d reads %q", i+1, v)
 	}
 }
@@ -66,7 +66,7 @@ func wantSecret(t *testing.T, c *nodetest.Cluster, i int) {
 // followRecover follows the advice to recover the cluster, from the stopped peer i.
 func followRecover(t *testing.T, c *nodetest.Cluster, advice string, i int) {
 	t.Helper()
-	follow(t, c, advice, "cluster recover", "recover",
+	followHint(t, c, advice, "cluster recover", "recover",
 		fmt.Sprintf("recover --yes --data-dir %s --peers nexus-%d=%s", c.DataDir(i), i+1, c.PeerAddress(i)))
 }
 
@@ -74,8 +74,8 @@ func followRecover(t *testing.T, c *nodetest.Cluster, advice string, i int) {
 func followRejoin(t *testing.T, c *nodetest.Cluster, advice string, i int) {
 	t.Helper()
 	id, at := fmt.Sprintf("nexus-%d", i+1), " --address "+c.Address(1)
-	follow(t, c, advice, "cluster remove", "ID", id+" --yes"+at)
-	follow(t, c, advice, "cluster join", "ID", id, "HOST:PORT", c.PeerAddress(i)+at)
+	followHint(t, c, advice, "cluster remove", "ID", id+" --yes"+at)
+	followHint(t, c, advice, "cluster join", "ID", id, "HOST:PORT", c.PeerAddress(i)+at)
 }
 
 // The refused start and "cluster inspect" both advise repeating an interrupted recovery.
@@ -84,7 +84,7 @@ func TestLongHintsAboutAnInterruptedRecovery(t *testing.T) {
 	for name, advice := range map[string]func(*testing.T, *nodetest.Cluster) string{
 		"start": func(t *testing.T, c *nodetest.Cluster) string {
 			err := c.TryStart(0)
-			if !errors.Is(err, membership.ErrRecovering) {
+			if !errors.Is(err, membership.ErrRecoveryInterrupted) {
 				t.Fatalf("the start ends with %v", err)
 			}
 			return err.Error()
@@ -95,10 +95,10 @@ func TestLongHintsAboutAnInterruptedRecovery(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := withSecret(t)
+			c := newClusterWithSecret(t)
 			stopPeers(c)
 			crash := errors.New("a crash after the first step")
-			_, _, err := membership.Recover(ctx, membership.Recovery{Dir: raftOf(c, 0),
+			_, _, err := membership.Recover(ctx, membership.RecoverOptions{Dir: raftDirOf(c, 0),
 				Address: c.PeerAddress(0), AfterStep: func(string) error { return crash }})
 			if !errors.Is(err, crash) {
 				t.Fatal(err)
@@ -113,13 +113,13 @@ func TestLongHintsAboutAnInterruptedRecovery(t *testing.T) {
 // A new cluster has formed, and one peer gets back the last disk of the previous cluster.
 func TestLongHintAboutTheLastDisk(t *testing.T) {
 	t.Parallel()
-	c := withSecret(t)
+	c := newClusterWithSecret(t)
 	stopPeers(c)
 	moveAside(t, c.DataDir(0))
 	moveAside(t, c.DataDir(1))
 	last := moveAside(t, c.DataDir(2))
 	startAll(c)
-	c.Leader()
+	c.WaitLeader()
 	stopPeers(c)
 	moveAside(t, c.DataDir(2))
 	if err := os.Rename(last, c.DataDir(2)); err != nil {
@@ -135,40 +135,40 @@ func TestLongHintAboutTheLastDisk(t *testing.T) {
 }
 
 // One peer was recovered while the other two went on.
-func TestLongHintAboutAPeerApart(t *testing.T) {
+func TestLongHintAboutADivergedPeer(t *testing.T) {
 	t.Parallel()
-	c := withSecret(t)
+	c := newClusterWithSecret(t)
 	stopPeers(c)
-	_, incarnation, err := node.Recover(ctx, node.Recovery{DataDir: c.DataDir(2), Address: c.PeerAddress(2)})
+	_, incarnation, err := node.Recover(ctx, node.RecoverOptions{DataDir: c.DataDir(2), Address: c.PeerAddress(2)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	// A peer goes on after 30 s with a leader, and notes that in its marker. The test writes the
 	// note, so that it does not depend on time.
 	for i := range 2 {
-		m, err := membership.ReadMarker(raftOf(c, i))
+		m, err := membership.ReadMarker(raftDirOf(c, i))
 		if err != nil {
 			t.Fatal(err)
 		}
 		m.Apart = append(m.Apart, incarnation)
-		if err := membership.WriteMarker(raftOf(c, i), m); err != nil {
+		if err := membership.WriteMarker(raftDirOf(c, i), m); err != nil {
 			t.Fatal(err)
 		}
 		c.Start(i)
 	}
-	c.Ready()
-	put(t, c.Client(nodetest.Role("superuser"), 0, 1), "later", "of the majority")
+	c.WaitReady()
+	put(t, c.Client(nodetest.RolePath("superuser"), 0, 1), "later", "of the majority")
 	c.Start(2)
 	advice := awaitLine(t, c, "nexus-3 was recovered into a cluster of its own", "status")
 	wantSecret(t, c, 0) // both sides answer, so the operator can compare them
 	wantSecret(t, c, 2)
 
 	c.Stop(2)
-	moveAside(t, raftOf(c, 2))
+	moveAside(t, raftDirOf(c, 2))
 	c.Start(2)
 	followRejoin(t, c, advice, 2)
 	wantSecret(t, c, 2)
-	if v := get(t, c.Client(nodetest.Role("superuser"), 2), "later"); v != "of the majority" {
+	if v := get(t, c.Client(nodetest.RolePath("superuser"), 2), "later"); v != "of the majority" {
 		t.Fatalf("the peer reads %q", v)
 	}
 	nodetest.Eventually(t, "the alarm ends", func() error {
@@ -185,7 +185,7 @@ func TestLongHintAboutAPeerApart(t *testing.T) {
 func TestLongHintAboutARefusedColdStart(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
-	c := withSecret(t)
+	c := newClusterWithSecret(t)
 	stopPeers(c)
 	moveAside(t, c.DataDir(0))
 	for i := range 3 {
@@ -196,8 +196,8 @@ func TestLongHintAboutARefusedColdStart(t *testing.T) {
 	c.Start(1)
 	advice := awaitLine(t, c, "while any peer has data", "status")
 	c.Start(2)
-	get(t, c.Client(nodetest.Role("superuser"), 1), "kept")
-	get(t, c.Client(nodetest.Role("superuser"), 2), "kept")
+	get(t, c.Client(nodetest.RolePath("superuser"), 1), "kept")
+	get(t, c.Client(nodetest.RolePath("superuser"), 2), "kept")
 	followRejoin(t, c, advice, 0)
 	wantSecret(t, c, 0)
 }

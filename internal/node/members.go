@@ -12,94 +12,94 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// members changes the membership through the leader. It implements admin.Members.
-type members struct{ n *Node }
+// adminMembers changes the membership through the leader. It implements admin.Members.
+type adminMembers struct{ n *Node }
 
-func (m members) Add(ctx context.Context, q types.AddMemberRequest) error {
-	return memberError(q.ID, m.n.cluster.AddLearner(ctx, q.ID, q.Address))
+func (m adminMembers) Add(ctx context.Context, q types.AddMemberRequest) error {
+	return translateMemberError(q.ID, m.n.cluster.AddLearner(ctx, q.ID, q.Address))
 }
 
-func (m members) Promote(ctx context.Context, q types.MemberRequest) error {
-	if err := m.n.custody.MayVote(q.ID); err != nil {
+func (m adminMembers) Promote(ctx context.Context, q types.MemberRequest) error {
+	if err := m.n.keyManager.CheckPromotable(q.ID); err != nil {
 		return err
 	}
-	return memberError(q.ID, m.n.cluster.Promote(ctx, q.ID))
+	return translateMemberError(q.ID, m.n.cluster.Promote(ctx, q.ID))
 }
 
-func (m members) Demote(ctx context.Context, q types.MemberRequest) error {
-	return memberError(q.ID, m.n.cluster.Demote(ctx, q.ID))
+func (m adminMembers) Demote(ctx context.Context, q types.MemberRequest) error {
+	return translateMemberError(q.ID, m.n.cluster.Demote(ctx, q.ID))
 }
 
 // Remove removes a member. Without Force it refuses to remove the last peer with keys, because
 // a removed peer drops them.
-func (m members) Remove(ctx context.Context, q types.MemberRequest) error {
-	remove := func(ctx context.Context) error { return memberError(q.ID, m.n.cluster.Remove(ctx, q.ID)) }
+func (m adminMembers) Remove(ctx context.Context, q types.MemberRequest) error {
+	remove := func(ctx context.Context) error { return translateMemberError(q.ID, m.n.cluster.Remove(ctx, q.ID)) }
 	if q.Force {
 		return remove(ctx)
 	}
-	return m.n.custody.Remove(ctx, q.ID, remove)
+	return m.n.keyManager.RemoveMemberSafely(ctx, q.ID, remove)
 }
 
-func (m members) Transfer(ctx context.Context, q types.MemberRequest) error {
+func (m adminMembers) Transfer(ctx context.Context, q types.MemberRequest) error {
 	c := m.n.cluster
-	err := c.Transfer(ctx, q.ID)
+	err := c.RequestTransfer(ctx, q.ID)
 	if errors.Is(err, cluster.ErrUnknownPeer) && slices.ContainsFunc(c.Status().Members, func(m cluster.Member) bool { return m.ID == q.ID }) {
 		return &secret.Error{Code: secret.CodeNotFound, Message: q.ID + " has no vote", Cause: err}
 	}
-	return memberError(q.ID, err)
+	return translateMemberError(q.ID, err)
 }
 
-func (m members) Drain(ctx context.Context, q types.MemberRequest) error {
+func (m adminMembers) Drain(ctx context.Context, q types.MemberRequest) error {
 	return m.n.drainPeer(ctx, q.ID, true)
 }
 
-func (m members) Undrain(ctx context.Context, q types.MemberRequest) error {
+func (m adminMembers) Undrain(ctx context.Context, q types.MemberRequest) error {
 	return m.n.drainPeer(ctx, q.ID, false)
 }
 
-// removeDead removes a member that was silent for too long. In the audit log, the reason is the
+// removeDeadPeer removes a member that was silent for too long. In the audit log, the reason is the
 // setting dead-peer-after.
-func (n *Node) removeDead(ctx context.Context, id string, silent time.Duration) error {
-	return n.bySetting(ctx, "dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
-		func() error { return members{n}.Remove(ctx, types.MemberRequest{ID: id}) })
+func (n *Node) removeDeadPeer(ctx context.Context, id string, silent time.Duration) error {
+	return n.runAutomaticMemberChange(ctx, "dead-peer-after", "cluster.members.remove", "member "+id+", silent for "+silent.Round(time.Second).String(),
+		func() error { return adminMembers{n}.Remove(ctx, types.MemberRequest{ID: id}) })
 }
 
-// takeIn adds a learner, or promotes it if address is empty, because of a setting.
-func (n *Node) takeIn(ctx context.Context, setting, id, address string) error {
+// autoAddPeer adds a learner, or promotes it if address is empty, because of a setting.
+func (n *Node) autoAddPeer(ctx context.Context, setting, id, address string) error {
 	if address == "" {
-		return n.bySetting(ctx, setting, "cluster.members.promote", "member "+id, func() error { return members{n}.Promote(ctx, types.MemberRequest{ID: id}) })
+		return n.runAutomaticMemberChange(ctx, setting, "cluster.members.promote", "member "+id, func() error { return adminMembers{n}.Promote(ctx, types.MemberRequest{ID: id}) })
 	}
-	return n.bySetting(ctx, setting, "cluster.members.add", "member "+id, func() error { return members{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address}) })
+	return n.runAutomaticMemberChange(ctx, setting, "cluster.members.add", "member "+id, func() error { return adminMembers{n}.Add(ctx, types.AddMemberRequest{ID: id, Address: address}) })
 }
 
-// bySetting changes the members because of a setting, and records that in the audit log.
-func (n *Node) bySetting(ctx context.Context, setting, op, detail string, change func() error) error {
+// runAutomaticMemberChange changes the members because of a setting, and records that in the audit log.
+func (n *Node) runAutomaticMemberChange(ctx context.Context, setting, op, detail string, change func() error) error {
 	select {
-	case <-n.up:
+	case <-n.started:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	return n.store.OfOwnAccord(setting, op, "setting "+setting, detail, change)
+	return n.store.RunSystemOp(setting, op, "setting "+setting, detail, change)
 }
 
-// membersChange is a committed change of the members.
-type membersChange struct {
+// membershipChange is a committed change of the members.
+type membershipChange struct {
 	index   uint64
 	members []cluster.Member
 }
 
-// membersChanged queues a change for the audit log. Raft calls it, and must not wait for a disk.
-func (n *Node) membersChanged(index uint64, members []cluster.Member) {
+// queueMembershipChange queues a change for the audit log. Raft calls it, and must not wait for a disk.
+func (n *Node) queueMembershipChange(index uint64, members []cluster.Member) {
 	select {
-	case n.memberChanges <- membersChange{index, members}:
+	case n.memberChanges <- membershipChange{index, members}:
 	default:
 		n.log.Error("a change of the members is not in this peer's audit log: too many are waiting", "index", index)
 	}
 }
 
-// runMemberRecords records each committed change of the members. The record of a request lies only at the
+// runMembershipAudit records each committed change of the members. The record of a request lies only at the
 // peer that was asked. These records lie at every peer, and also show a change that no request explains.
-func (n *Node) runMemberRecords() {
+func (n *Node) runMembershipAudit() {
 	for {
 		select {
 		case <-n.ctx.Done():
@@ -113,42 +113,42 @@ func (n *Node) runMemberRecords() {
 				}
 				list = append(list, text)
 			}
-			_ = n.store.Observed("cluster.members.changed", strings.Join(list, ", "), change.index) // it logs a failure
+			_ = n.store.AuditCommittedChange("cluster.members.changed", strings.Join(list, ", "), change.index) // it logs a failure
 		}
 	}
 }
 
-// refusals maps errors of the cluster to the reasons that clients receive.
-var refusals = []struct {
+// memberErrorReasons maps errors of the cluster to the reasons that clients receive.
+var memberErrorReasons = []struct {
 	err    error
 	reason string
 }{
 	{cluster.ErrNotCaughtUp, types.ReasonNotCaughtUp},
 	{cluster.ErrQuorumAtRisk, "quorum_at_risk"},
-	{cluster.ErrChangeUnderWay, types.ReasonChangeUnderWay},
-	{cluster.ErrMember, "member_exists"},
-	{cluster.ErrSilentPeer, "peer_silent"},
+	{cluster.ErrChangeInProgress, types.ReasonChangeInProgress},
+	{cluster.ErrMemberExists, "member_exists"},
+	{cluster.ErrTransferTargetNotReady, "peer_silent"},
 	{cluster.ErrForeignData, "foreign_data"},
 }
 
-// memberError returns the error for a change of the members. A change that the cluster refuses
+// translateMemberError returns the error for a change of the members. A change that the cluster refuses
 // in its current state is a conflict, which clients do not retry automatically. All other errors are
 // those of any entry of the log.
-func memberError(id string, err error) error {
+func translateMemberError(id string, err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, cluster.ErrUnknownOutcome):
-		return &secret.Error{Code: secret.CodeUnknown, Subject: "members", Message: "the outcome is unknown: the members may or may not have been changed; look at 'spikectl cluster members'", Cause: err}
+		return &secret.Error{Code: secret.CodeOutcomeUnknown, Subject: "members", Message: "the outcome is unknown: the members may or may not have been changed; look at 'spikectl cluster members'", Cause: err}
 	case errors.Is(err, cluster.ErrInvalidChange):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "members", Message: err.Error(), Cause: err}
 	case errors.Is(err, cluster.ErrUnknownPeer):
 		return &secret.Error{Code: secret.CodeNotFound, Message: "there is no member " + id, Cause: err}
 	}
-	for _, refusal := range refusals {
+	for _, refusal := range memberErrorReasons {
 		if errors.Is(err, refusal.err) {
 			return &secret.Error{Code: secret.CodeConflict, Subject: "members", Message: err.Error(), Reason: refusal.reason, Cause: err}
 		}
 	}
-	return logError(err)
+	return translateClusterError(err)
 }

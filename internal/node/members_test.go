@@ -21,23 +21,23 @@ import (
 
 // The life of a member: a peer waits, is added, serves as a learner and becomes a voter. It is
 // removed while it leads.
-func TestLifeOfAMember(t *testing.T) {
+func TestMemberLifecycle(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
-	su := c.Client(nodetest.Role("superuser"), 0, 1, 2)
+	su := c.Client(nodetest.RolePath("superuser"), 0, 1, 2)
 	if _, err := su.Put(ctx, "a/b", map[string]string{"k": "before"}, nil); err != nil {
 		t.Fatal(err)
 	}
 
-	at, id, address := c.Join()
+	at, id, address := c.StartJoiningPeer()
 	nodetest.Eventually(t, "the joiner waits", func() error {
 		if h := c.Node(at).Health(); h.Formed || !h.Sealed {
 			return fmt.Errorf("%+v", h)
 		}
 		return nil
 	})
-	if err := c.Client(nodetest.Role("admin"), 0).AddMember(ctx, id, address); secret.CodeOf(err) != secret.CodeDenied {
+	if err := c.Client(nodetest.RolePath("admin"), 0).AddMember(ctx, id, address); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("added by an admin: %v", err)
 	}
 	if err := su.AddMember(ctx, id, "no address"); secret.CodeOf(err) != secret.CodeInvalid {
@@ -49,10 +49,10 @@ func TestLifeOfAMember(t *testing.T) {
 	if err := su.AddMember(ctx, id, address); err != nil {
 		t.Fatal(err)
 	}
-	c.Ready() // it unseals itself like any other
+	c.WaitReady() // it unseals itself like any other
 
 	// Its answers are as recent as those of other peers, and it accepts writes.
-	learner := c.Client(nodetest.Role("superuser"), at)
+	learner := c.Client(nodetest.RolePath("superuser"), at)
 	for i := range 10 {
 		if _, err := su.Put(ctx, "a/b", map[string]string{"k": fmt.Sprint(i)}, nil); err != nil {
 			t.Fatal(err)
@@ -65,7 +65,7 @@ func TestLifeOfAMember(t *testing.T) {
 		t.Fatal(err)
 	}
 	status, err := su.Status(ctx)
-	if err != nil || len(status.Peers) != 4 || status.Peers[3].Voter || status.Tolerance != 1 {
+	if err != nil || len(status.Peers) != 4 || status.Peers[3].Voter || status.FailureTolerance != 1 {
 		t.Errorf("with a learner: %+v, %v", status, err)
 	}
 	nodetest.Eventually(t, "the learner is promoted", func() error { return su.PromoteMember(ctx, id) })
@@ -96,7 +96,7 @@ func TestLifeOfAMember(t *testing.T) {
 	if _, _, err := learner.Get(short, "a/b", 0); !errors.As(err, &e) || e.Code != secret.CodeUnavailable || e.Reason != types.ReasonRemoved {
 		t.Errorf("a removed peer answered %v", err)
 	}
-	if s, err := learner.StatusOf(ctx, 0); err != nil || !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.AskedPeer && p.State == "removed" }) {
+	if s, err := learner.StatusOf(ctx, 0); err != nil || !slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.RespondingPeer && p.State == "removed" }) {
 		t.Errorf("the status of a removed peer: %+v, %v", s, err)
 	}
 	if values, _, err := su.Get(ctx, "a/c", 0); err != nil || values["k"] != "by the learner" {
@@ -146,11 +146,11 @@ func TestWipedPeerComesBack(t *testing.T) {
 }
 
 func wipedPeerComesBack(t *testing.T, lost string) {
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
-	wiped := (c.Leader() + 1) % 3
+	wiped := (c.WaitLeader() + 1) % 3
 	other := (wiped + 1) % 3
-	su := c.Client(nodetest.Role("superuser"), other)
+	su := c.Client(nodetest.RolePath("superuser"), other)
 	if _, err := su.Put(ctx, "a/b", map[string]string{"k": "v"}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -179,8 +179,8 @@ func wipedPeerComesBack(t *testing.T, lost string) {
 	if err := su.AddMember(ctx, id, address); err != nil {
 		t.Fatal(err)
 	}
-	c.Ready()
-	if values, _, err := c.Client(nodetest.Role("superuser"), wiped).Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
+	c.WaitReady()
+	if values, _, err := c.Client(nodetest.RolePath("superuser"), wiped).Get(ctx, "a/b", 0); err != nil || values["k"] != "v" {
 		t.Fatal(values, err)
 	}
 	nodetest.Eventually(t, "it votes again", func() error { return su.PromoteMember(ctx, id) })
@@ -198,9 +198,9 @@ func wipedPeerComesBack(t *testing.T, lost string) {
 // The peer that was asked records the request. Every peer records the change, also one that it did not ask for.
 func TestEveryPeerRecordsAChangeOfMembers(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 2})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 2})
 	nodetest.Eventually(t, "a learner is added", func() error {
-		return c.Client(nodetest.Role("superuser"), 0).AddMember(t.Context(), "witness", "127.0.0.1:1")
+		return c.Client(nodetest.RolePath("superuser"), 0).AddMember(t.Context(), "witness", "127.0.0.1:1")
 	})
 	for i := range 2 {
 		nodetest.Eventually(t, "the change is on record", func() error {
@@ -219,8 +219,8 @@ func TestEveryPeerRecordsAChangeOfMembers(t *testing.T) {
 // A peer that has formed another cluster is refused with the reason, and not as "try again".
 func TestAddingAPeerWithForeignData(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	at, id, address := c.Join()
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	at, id, address := c.StartJoiningPeer()
 	c.Stop(at)
 	c.Configure(at, func(cfg *node.Config) { cfg.Join, cfg.Peers = "", id+"="+address })
 	c.Start(at)
@@ -231,7 +231,7 @@ func TestAddingAPeerWithForeignData(t *testing.T) {
 		return nil
 	})
 	var refused *secret.Error
-	err := c.Client(nodetest.Role("superuser"), 0).AddMember(t.Context(), id, address)
+	err := c.Client(nodetest.RolePath("superuser"), 0).AddMember(t.Context(), id, address)
 	if !errors.As(err, &refused) || refused.Reason != "foreign_data" || !strings.Contains(refused.Message, "move raft/") {
 		t.Errorf("the refusal is %v", err)
 	}

@@ -8,16 +8,16 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 )
 
-// alarmMemoryLimit means that the system would kill this peer before the state reaches its limit.
-const alarmMemoryLimit = "memory-too-small"
+// alarmMemoryTooSmall means that the system would kill this peer before the state reaches its limit.
+const alarmMemoryTooSmall = "memory-too-small"
 
-// memoryPerState is the memory that a peer needs for each byte of the state limit. It covers garbage,
+// memoryPerStateByte is the memory that a peer needs for each byte of the state limit. It covers garbage,
 // snapshots and restores: see docs/performance.md.
-const memoryPerState = 4
+const memoryPerStateByte = 4
 
-// memoryLimit returns the bytes that this process may use, or 0 if that is not known. It is the limit of
+// detectMemoryLimit returns the bytes that this process may use, or 0 if that is not known. It is the limit of
 // the cgroup, or the memory of the machine if that is less. A development cluster never fills its machine.
-func memoryLimit(development bool) uint64 {
+func detectMemoryLimit(development bool) uint64 {
 	limit, err := memlimit.FromCgroup()
 	if err != nil {
 		limit = 0
@@ -28,14 +28,14 @@ func memoryLimit(development bool) uint64 {
 	return limit
 }
 
-// memoryShortage says what is wrong, and what to do, if memory is too little for a state of stateLimit
+// describeMemoryShortage says what is wrong, and what to do, if memory is too little for a state of stateLimit
 // bytes. Otherwise, and if memory is 0, both texts are empty.
-func memoryShortage(memory, stateLimit uint64) (problem, advice string) {
-	fits := memory / memoryPerState
+func describeMemoryShortage(memory, stateLimit uint64) (problem, advice string) {
+	fits := memory / memoryPerStateByte
 	if memory == 0 || stateLimit <= fits {
 		return "", ""
 	}
-	need := (stateLimit >> 20) * memoryPerState
+	need := (stateLimit >> 20) * memoryPerStateByte
 	return fmt.Sprintf("this peer may use %d MiB, but a full state of %d MiB needs %d MiB: the system would kill it "+
 			"before a write is refused", memory>>20, stateLimit>>20, need),
 		fmt.Sprintf("give it %d MiB and restart it, or lower the state limit to %d bytes with "+
@@ -46,9 +46,9 @@ func memoryShortage(memory, stateLimit uint64) (problem, advice string) {
 func (n *Node) memoryAlarms() []types.Alarm {
 	view := n.replica.View()
 	_, stateLimit := view.Size()
-	problem, advice := memoryShortage(n.cfg.MemoryLimit, stateLimit)
+	problem, advice := describeMemoryShortage(n.cfg.MemoryLimit, stateLimit)
 	if problem == "" || view.Index() == 0 { // before the first entry, the limit is only a default
 		return nil
 	}
-	return []types.Alarm{{Kind: alarmMemoryLimit, Detail: problem + "; " + advice}}
+	return []types.Alarm{{Kind: alarmMemoryTooSmall, Detail: problem + "; " + advice}}
 }

@@ -14,7 +14,7 @@ import (
 // the doctor say so, and the alarm follows the limit that the cluster has now.
 func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, cfg *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, cfg *node.Config) {
 		cfg.MemoryLimit = 512 << 20
 	}})
 	awaitAlarm := func(want bool) {
@@ -29,11 +29,11 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 	}
 	awaitAlarm(true)
 	c.Configure(0, func(cfg *node.Config) {
-		found := node.Examine(t.Context(), *cfg)
-		if slices.ContainsFunc(found, func(f node.Finding) bool { return f.Check == "memory" && f.Rating == node.Good }) {
+		found := node.Diagnose(t.Context(), *cfg)
+		if slices.ContainsFunc(found, func(f node.Finding) bool { return f.Check == "memory" && f.Rating == node.RatingGood }) {
 			t.Errorf("the doctor calls the memory good: %v", found)
 		}
 	})
-	follow(t, c, spikectl(t, c, "status"), "cluster settings set", "BYTES", fmt.Sprint(128<<20))
+	followHint(t, c, spikectl(t, c, "status"), "cluster settings set", "BYTES", fmt.Sprint(128<<20))
 	awaitAlarm(false)
 }

@@ -27,8 +27,8 @@ func withMetrics(_ int, c *node.Config) { c.MetricsListen = "127.0.0.1:0" }
 // fetch sends a request to peer i's metrics port.
 func fetch(t *testing.T, c *nodetest.Cluster, i int, path string) (status int, body string) {
 	t.Helper()
-	_, metrics := c.Node(i).Addresses()
-	response, err := http.Get("http://" + metrics + path)
+	_, metricsCollector := c.Node(i).Addresses()
+	response, err := http.Get("http://" + metricsCollector + path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -65,7 +65,7 @@ func scrape(t *testing.T, c *nodetest.Cluster, i int) map[string]float64 {
 func TestMetricsAreDocumented(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(i int, c *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(i int, c *node.Config) {
 		withMetrics(i, c)
 		c.Archive = "file://" + dir + "/a,file://" + dir + "/b"
 	}})
@@ -76,7 +76,7 @@ func TestMetricsAreDocumented(t *testing.T) {
 		}
 		return nil
 	})
-	if _, _, err := c.Client(nodetest.Role("superuser")).Get(context.Background(), "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
+	if _, _, err := c.Client(nodetest.RolePath("superuser")).Get(context.Background(), "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Fatal(err)
 	}
 	_, text = fetch(t, c, 0, "/metrics")
@@ -171,19 +171,19 @@ func TestMetricsAreDocumented(t *testing.T) {
 
 // The metrics follow the events at a peer. They contain no names of secrets, policies or
 // identities.
-func TestSlowMetricsMove(t *testing.T) {
+func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: withMetrics})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: withMetrics})
 	ctx := context.Background()
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	i := (leader + 1) % 3
-	su := c.Client(nodetest.Role("superuser"), i)
+	su := c.Client(nodetest.RolePath("superuser"), i)
 	const canary = "canary-7f3a"
 	before := scrape(t, c, i)
 	if _, err := su.Put(ctx, canary+"/path", map[string]string{canary: canary}, nil); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: canary, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.Domain + "/workload/" + canary},
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: canary, SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://" + nodetest.TrustDomain + "/workload/" + canary},
 		Path: secret.Pattern{Kind: secret.Prefix, Text: canary + "/"}, Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
@@ -197,7 +197,7 @@ func TestSlowMetricsMove(t *testing.T) {
 	if _, err := app.Put(ctx, canary+"/path", nil, nil); secret.CodeOf(err) != secret.CodeDenied {
 		t.Fatal(err)
 	}
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.Source("/workload/" + canary).Client(nodetest.Anyone)}}
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.IdentitySource("/workload/" + canary).Client(nodetest.AllowAnyID)}}
 	defer web.CloseIdleConnections()
 	response, err := web.Post(c.Address(i)+"/v1/"+canary+"?action="+canary, "application/json", strings.NewReader("{}"))
 	if err != nil {
@@ -239,7 +239,7 @@ func TestSlowMetricsMove(t *testing.T) {
 		t.Error("a follower says how many may fail")
 	}
 	nodetest.Eventually(t, "the leader says how many may fail, and how the Keepers are", func() error {
-		leader = c.Leader()
+		leader = c.WaitLeader()
 		s := scrape(t, c, leader)
 		if s["spike_raft_failure_tolerance"] != 1 || s["spike_keepers_good"] != 3 || s["spike_keepers_threshold"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 1 {
 			return fmt.Errorf("tolerance %v, %v Keepers good", s["spike_raft_failure_tolerance"], s["spike_keepers_good"])
@@ -248,7 +248,7 @@ func TestSlowMetricsMove(t *testing.T) {
 	})
 	for _, at := range []int{0, 1, 2} {
 		_, text := fetch(t, c, at, "/metrics")
-		for _, hidden := range []string{canary, "spiffe://", "/workload", "superuser", nodetest.Domain} {
+		for _, hidden := range []string{canary, "spiffe://", "/workload", "superuser", nodetest.TrustDomain} {
 			if bytes.Contains([]byte(text), []byte(hidden)) {
 				t.Errorf("the metrics contain %q", hidden)
 			}
@@ -257,7 +257,7 @@ func TestSlowMetricsMove(t *testing.T) {
 	c.StopKeeper(0)
 	c.Stop((leader + 1) % 3)
 	nodetest.Eventually(t, "the leader notices what is lost", func() error {
-		leader = c.Leader() // leadership may have moved
+		leader = c.WaitLeader() // leadership may have moved
 		s := scrape(t, c, leader)
 		if tolerance, ok := s["spike_raft_failure_tolerance"]; !ok || tolerance != 0 || s["spike_keepers_good"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 0 {
 			return fmt.Errorf("tolerance %v, %v Keepers good", tolerance, s["spike_keepers_good"])

@@ -19,9 +19,9 @@ import (
 func TestLostDisksAreNotANewCluster(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := shipping(t, dir)
-	put(t, c.Client(nodetest.Role("superuser")), "a/b", "x")
-	shipped(t, c, archiveOf(t, dir))
+	c := newShippingCluster(t, dir)
+	put(t, c.Client(nodetest.RolePath("superuser")), "a/b", "x")
+	waitShipped(t, c, openArchive(t, dir))
 	for i := range 3 {
 		c.Stop(i)
 		if err := os.RemoveAll(c.DataDir(i)); err != nil {
@@ -50,7 +50,7 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 			t.Errorf("not %q, but: %s", words, hint)
 		}
 	}
-	if err := boot.Init(ctx, types.InitRequest{}); reason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
+	if err := boot.Init(ctx, types.InitRequest{}); errorReason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
 		t.Error("a new cluster took the place of the one that was lost:", err)
 	}
 	// Even --new-cluster does not overwrite the shares of the Keepers, which are the only keys.
@@ -65,15 +65,15 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 		c.Configure(i, func(cfg *node.Config) { cfg.RestoreLatest, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new") })
 	}
 	startAll(c)
-	whole(t, c)
-	if v := get(t, c.Client(nodetest.Role("superuser")), "a/b"); v != "x" {
+	waitAllPeersInSync(t, c)
+	if v := get(t, c.Client(nodetest.RolePath("superuser")), "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
 }
 
 // An archive that accepts connections but never answers does not stop the bootstrap of a new
 // cluster.
-func TestSilentArchiveStopsNoBootstrap(t *testing.T) {
+func TestUnreachableArchiveDoesNotBlockBootstrap(t *testing.T) {
 	t.Parallel()
 	silent := nodetest.Listen(t, "127.0.0.1:0")
 	defer silent.Close()

@@ -56,37 +56,37 @@ type Node struct {
 	now     func() time.Time // clock of this machine
 	clock   *clock.Clock     // time of the cluster
 
-	source  *identity.Source
-	keepers []keymanager.Keeper
-	audit   *audit.Log
-	machine *fsm.Machine
-	seal    *seal.Seal
-	cluster *cluster.Node
-	replica *replica.Replica
-	store   *store.Store
-	anchor  *anchor.Anchor
-	tracker *outcomes.Tracker
-	output  *forward.Forwarder // nil without an output for log collectors
-	search  *search.Search
-	custody *keymanager.Custody
-	backup  *backup.Backup
-	accord  *statecheck.Accord
-	cold    *backup.ColdStart
-	api     *api.Server
-	monitor *metrics.Server // nil without an address for metrics
+	identitySource *identity.Source
+	keepers        []keymanager.Keeper
+	audit          *audit.Log
+	machine        *fsm.Machine
+	seal           *seal.Seal
+	cluster        *cluster.Node
+	replica        *replica.Replica
+	store          *store.Store
+	anchor         *anchor.Service
+	outcomeTracker *outcomes.Tracker
+	auditForwarder *forward.Forwarder // nil without an output for log collectors
+	auditSearch    *search.Searcher
+	keyManager     *keymanager.Manager
+	backup         *backup.Service
+	stateChecker   *statecheck.Checker
+	coldStart      *backup.ColdStart
+	api            *api.Server
+	metricsServer  *metrics.Server // nil without an address for metrics
 
 	apiAddress string
 
-	up        chan struct{}             // closed at the end of Start
-	done      chan struct{}             // closed when the peer cannot continue, or has stopped
-	drained   atomic.Pointer[time.Time] // start of the current drain; nil: this peer is not drained
-	tolerance look[int]                 // failure tolerance, on the leader
+	started          chan struct{}             // closed at the end of Start
+	done             chan struct{}             // closed when the peer cannot continue, or has stopped
+	drainingSince    atomic.Pointer[time.Time] // start of the current drain; nil: this peer is not drained
+	failureTolerance cachedValue[int]          // failure tolerance, on the leader
 
 	ctx    context.Context // ends when the node stops
 	cancel context.CancelFunc
 	loops  sync.WaitGroup
 
-	memberChanges chan membersChange // changes that are not in the audit log yet
+	memberChanges chan membershipChange // changes that are not in the audit log yet
 }
 
 // Start starts a peer. ctx bounds only the start. When it returns, the API listens. Health says
@@ -95,12 +95,12 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg, log: log, now: time.Now, up: make(chan struct{}), done: make(chan struct{})}
+	n := &Node{cfg: cfg, log: log, now: time.Now, started: make(chan struct{}), done: make(chan struct{})}
 	if cfg.Now != nil {
 		n.now = cfg.Now
 	}
-	n.clock = clock.New(clock.Config{ID: cfg.ID, Voters: n.voterIDs, Local: n.now, Logger: log})
-	n.domains, _ = cfg.Domains()
+	n.clock = clock.New(clock.Config{ID: cfg.ID, Voters: n.voterIDs, WallClock: n.now, Logger: log})
+	n.domains, _ = cfg.TrustDomains()
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -112,13 +112,13 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	if err != nil {
 		return nil, err
 	}
-	n.source = links.source
+	n.identitySource = links.source
 	n.machine = fsm.New(fsm.Options{})
 	if err := n.openAudit(); err != nil {
 		return nil, err
 	}
 	recorded := n.audit.Count()
-	clients, err := keeperClients(cfg, n.domains, n.source, standing{n}.Roster)
+	clients, err := newKeeperClients(cfg, n.domains, n.identitySource, memberStatus{n}.Roster)
 	if err != nil {
 		return nil, err
 	}
@@ -130,74 +130,74 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	if err := n.startCluster(ctx, links); err != nil {
 		return nil, err
 	}
-	if err := n.makeServices(); err != nil {
+	if err := n.createServices(); err != nil {
 		return nil, err
 	}
-	if err := n.serve(); err != nil {
+	if err := n.serveAPI(); err != nil {
 		return nil, err
 	}
-	n.cluster.Handle(callStatus, n.answerStatus)
-	n.custody.Serve()
-	n.backup.Serve()
-	n.accord.Serve()
-	n.search.Serve()
-	rpc.Serve(replicated{n.cluster}, callDrain, n.drainHere)
+	n.cluster.Handle(rpcStatus, n.handleStatus)
+	n.keyManager.RegisterHandlers()
+	n.backup.RegisterHandlers()
+	n.stateChecker.RegisterHandlers()
+	n.auditSearch.RegisterHandlers()
+	rpc.Handle(clusterAdapter{n.cluster}, rpcDrain, n.handleDrain)
 	n.machine.Observe(n.clock)
 	n.loops.Go(func() { n.clock.Run(n.ctx) })
-	n.machine.Observe(n.custody)
+	n.machine.Observe(n.keyManager)
 	n.machine.Observe(n.backup)
-	for _, loop := range []func(){n.custody.Run, n.backup.Run, func() { n.anchor.Run(n.ctx) }, func() { n.accord.Run(n.ctx) },
-		func() { n.tracker.Run(n.ctx, cfg.auditDir(), recorded) },
-		func() { n.store.RunExpiry(n.ctx, n.replica.Leads) }, func() { n.store.RunQuotas(n.ctx, n.replica.Leads) }, n.runLead, n.runHand, n.runLevel, n.runDrain, n.runWatch,
-		n.runMemberRecords} {
+	for _, loop := range []func(){n.keyManager.Run, n.backup.Run, func() { n.anchor.Run(n.ctx) }, func() { n.stateChecker.Run(n.ctx) },
+		func() { n.outcomeTracker.Run(n.ctx, cfg.auditDir(), recorded) },
+		func() { n.store.RunExpiry(n.ctx, n.replica.IsLeader) }, func() { n.store.RunQuotaAssignment(n.ctx, n.replica.IsLeader) }, n.runOnLeadership, n.runSealedLeaderTransfer, n.runFormatUpgrade, n.runDrainedLeaderTransfer, n.runFailureToleranceMonitor,
+		n.runMembershipAudit} {
 		n.loops.Go(loop)
 	}
-	go n.ending() // runs until the cluster is shut down
-	close(n.up)
+	go n.closeDoneOnFailure() // runs until the cluster is shut down
+	close(n.started)
 	log.Info("the peer listens", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.PeerListen, "version", version.Release)
 	return n, nil
 }
 
-// makeServices creates the services that work on the replicated state.
-func (n *Node) makeServices() (err error) {
-	link, long := replicated{n.cluster}, new(timeslice.Turns)
+// createServices creates the services that work on the replicated state.
+func (n *Node) createServices() (err error) {
+	link, long := clusterAdapter{n.cluster}, new(timeslice.Scheduler)
 	n.clock.Serve(link)
 	n.replica = replica.New(link, n.machine, n.clock.Now)
-	n.tracker = outcomes.New(n.audit, n.replica, n.log)
-	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, Recorder: n.audit, Self: secret.Caller{ID: n.source.ID().String(), Role: secret.RoleNexus},
+	n.outcomeTracker = outcomes.New(n.audit, n.replica, n.log)
+	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, AuditLog: n.audit, Self: secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
 		Clock:       n.clock,
-		Outcomes:    n.tracker,
-		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Turns: long, ClearPaths: n.cfg.AuditClearPaths})
+		Outcomes:    n.outcomeTracker,
+		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Scheduler: long, AuditPlaintextPaths: n.cfg.AuditClearPaths})
 	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
-	n.accord = statecheck.New(statecheck.Config{Machine: n.machine, Link: link, Others: standing{n}.Others, Now: n.now, Logger: n.log})
+	n.stateChecker = statecheck.New(statecheck.Config{Machine: n.machine, Transport: link, OtherMemberIDs: memberStatus{n}.OtherIDs, Now: n.now, Logger: n.log})
 
 	spool := filepath.Join(n.cfg.DataDir, "spool")
 	if err := os.RemoveAll(spool); err != nil { // left by a crash
 		return err
 	}
-	n.backup = backup.New(n.ctx, backup.Config{ID: n.cfg.ID, Archive: n.cfg.Archive, Quorum: n.cfg.ArchiveQuorum, Spool: spool, AuditDir: n.cfg.auditDir(), SnapshotEvery: n.cfg.ArchiveSnapshotEvery,
-		LogBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Door: n.store, Link: link, Leader: n.leaderArchive,
-		AuditEvery: n.cfg.AuditArchiveEvery, RotateAudit: n.audit.Rotate,
-		MayChangeKeys: func() error { return n.custody.MayChangeKeys() }, Now: n.clock.Now, Logger: n.log,
+	n.backup = backup.New(n.ctx, backup.Config{PeerID: n.cfg.ID, ArchiveURL: n.cfg.Archive, Quorum: n.cfg.ArchiveQuorum, SpoolDir: spool, AuditDir: n.cfg.auditDir(), SnapshotInterval: n.cfg.ArchiveSnapshotEvery,
+		LogCompactionBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Auditor: n.store, Transport: link, LeaderArchiveStatus: n.leaderArchiveStatus,
+		AuditRotateInterval: n.cfg.AuditArchiveEvery, RotateAudit: n.audit.Rotate,
+		CheckKeyChangeAllowed: func() error { return n.keyManager.CheckKeyChangeAllowed() }, Now: n.clock.Now, Logger: n.log,
 		IsTimeKnown: n.clock.IsKnown, Rehearsal: n.cfg.Rehearsal})
-	n.search = search.New(search.Config{Dir: n.cfg.auditDir(), Link: link, Members: n.memberIDs, Replica: n.replica,
+	n.auditSearch = search.New(search.Config{Dir: n.cfg.auditDir(), Transport: link, MemberIDs: n.memberIDs, Replica: n.replica,
 		Keys: replica.Keys{Seal: n.seal}, Archive: n.backup, Incarnation: n.incarnation,
-		IsReconciled: n.anchor.IsReconciled, Turns: new(timeslice.Turns)})
-	n.custody, err = keymanager.New(n.ctx, keymanager.Config{ID: n.cfg.ID, Dir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Door: n.store, Members: standing{n}, Link: link, Turns: long,
-		Incarnation: n.incarnation, Barred: n.barred, BeforeOpening: n.anchor.Reconcile, MayInitialise: n.backup.MayInitialise,
-		KeeperInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, AgreedTime: n.clock.Agreed,
+		IsReconciled: n.anchor.IsReconciled, Scheduler: new(timeslice.Scheduler)})
+	n.keyManager, err = keymanager.New(n.ctx, keymanager.Config{PeerID: n.cfg.ID, DataDir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Store: n.store, Members: memberStatus{n}, Transport: link, Scheduler: long,
+		Incarnation: n.incarnation, CheckMayUnseal: n.checkMayUnseal, BeforeServing: n.anchor.Reconcile, CheckInitAllowed: n.backup.CheckInitAllowed,
+		KeeperRefillInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, QuorumTime: n.clock.Agreed,
 		Now: n.now, Logger: n.log})
 	if err != nil {
 		return err
 	}
-	list, _, _ := n.cfg.members()
-	n.cold = &backup.ColdStart{Backup: n.backup, Keys: n.custody, Peers: list}
+	list, _, _ := n.cfg.parsePeers()
+	n.coldStart = &backup.ColdStart{Backup: n.backup, KeyManager: n.keyManager, Peers: list}
 	return nil
 }
 
-// barred returns an error if this peer must not have keys.
-func (n *Node) barred() error {
-	if n.cluster.Removed() {
+// checkMayUnseal returns an error if this peer must not have keys.
+func (n *Node) checkMayUnseal() error {
+	if n.cluster.IsRemoved() {
 		return cluster.ErrRemoved
 	}
 	return nil
@@ -210,9 +210,9 @@ func (n *Node) incarnation() uint64 {
 	return incarnation
 }
 
-// keeperClients returns a client for each Keeper in the settings.
-func keeperClients(cfg Config, trusted secret.TrustDomains, source *identity.Source, roster func() keeper.Roster) (clients []*keeper.Client, err error) {
-	addresses, err := cfg.keepers()
+// newKeeperClients returns a client for each Keeper in the settings.
+func newKeeperClients(cfg Config, trusted secret.TrustDomains, source *identity.Source, roster func() keeper.MemberList) (clients []*keeper.Client, err error) {
+	addresses, err := cfg.parseKeepers()
 	if err != nil {
 		return nil, err
 	}
@@ -221,7 +221,7 @@ func keeperClients(cfg Config, trusted secret.TrustDomains, source *identity.Sou
 		domains = append(domains, spiffeid.RequireTrustDomainFromString(name))
 	}
 	for _, a := range addresses {
-		k, err := keeper.NewClient(keeper.ClientOptions{Name: a.name, URL: a.url, TrustDomains: domains, Source: source, Roster: roster})
+		k, err := keeper.NewClient(keeper.ClientOptions{Name: a.name, URL: a.url, TrustDomains: domains, Source: source, Members: roster})
 		if err != nil {
 			return nil, err
 		}
@@ -231,7 +231,7 @@ func keeperClients(cfg Config, trusted secret.TrustDomains, source *identity.Sou
 }
 
 func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
-	list, join, err := n.cfg.members()
+	list, join, err := n.cfg.parsePeers()
 	if err != nil {
 		return err
 	}
@@ -241,22 +241,22 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 			return fmt.Errorf("the peer link cannot listen: %w", err)
 		}
 	}
-	n.memberChanges = make(chan membersChange, 1024)
+	n.memberChanges = make(chan membershipChange, 1024)
 	n.cluster, err = cluster.Start(ctx, cluster.Config{
 		ID: n.cfg.ID, Dir: raftDir(n.cfg.DataDir), Listener: listener, Peers: list, Join: join, Advertise: n.cfg.Advertise,
-		ColdStart: n.cfg.RestoreLatest && len(list) > 0, Origin: origin{n}, AutoJoin: n.cfg.AutoJoin, TakeIn: n.takeIn,
-		DeadAfter: n.cfg.DeadPeerAfter, MinVoters: n.cfg.MinVoters, RemoveDead: n.removeDead, MembersChanged: n.membersChanged,
-		Levels:   func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
-		Security: links, StateMachine: machine{n.machine}, Logger: n.log.With("part", "cluster"),
+		ColdStart: n.cfg.RestoreLatest && len(list) > 0, RestoreSource: coldStartOrigin{n}, AutoJoin: n.cfg.AutoJoin, AutoAddPeer: n.autoAddPeer,
+		DeadAfter: n.cfg.DeadPeerAfter, MinVoters: n.cfg.MinVoters, RemoveDead: n.removeDeadPeer, OnMembersChanged: n.queueMembershipChange,
+		FormatLevels: func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
+		Security:     links, StateMachine: stateMachineAdapter{n.machine}, Logger: n.log.With("part", "cluster"),
 		Timing: cluster.Timing{Heartbeat: n.cfg.Heartbeat, Election: n.cfg.Heartbeat,
 			// A third of an SVID's life, so that connections are replaced before a certificate ends.
-			ConnAge: min(max(time.Until(n.source.Expiry())/3, time.Second), 30*time.Minute)},
+			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute)},
 		SnapshotBytes: n.cfg.SnapshotBytes,
 	})
 	return err
 }
 
-func (n *Node) serve() error {
+func (n *Node) serveAPI() error {
 	domains := map[string]bool{}
 	for _, d := range n.domains.All() {
 		domains[d] = true
@@ -269,15 +269,15 @@ func (n *Node) serve() error {
 		}
 	}
 	n.apiAddress = listener.Addr().String()
-	shared, err := n.cfg.shared()
+	shared, err := n.cfg.parseSharedAddresses()
 	if err != nil {
 		return err
 	}
-	n.api = api.New(api.Config{Store: n.store, Admin: admin.New(admin.Config{Door: n.store, Custody: keys{n.custody, n}, Backup: n.backup, Members: members{n}, Auditor: n.search, Status: n.Status,
-		LacksLeader: func() bool { return n.cluster.Status().Leader == "" }}),
-		Domains: n.domains, Logger: n.log.With("part", "api"), Health: n.Health, Draining: n.Draining, Removed: n.cluster.Removed,
-		Changed: n.source.Changed, Shared: shared})
-	config := n.source.Server(func(id spiffeid.ID) error {
+	n.api = api.New(api.Config{Store: n.store, Admin: admin.New(admin.Config{Store: n.store, KeyManager: adminKeyManager{n.keyManager, n}, Backup: n.backup, Members: adminMembers{n}, AuditSearcher: n.auditSearch, Status: n.Status,
+		IsLeaderless: func() bool { return n.cluster.Status().Leader == "" }}),
+		Domains: n.domains, Logger: n.log.With("part", "api"), Health: n.Health, Draining: n.DrainState, Removed: n.cluster.IsRemoved,
+		Changed: n.identitySource.Changed, Shared: shared})
+	config := n.identitySource.Server(func(id spiffeid.ID) error {
 		if !domains[id.TrustDomain().Name()] {
 			return errors.New("its trust domain is not configured here")
 		}
@@ -292,11 +292,11 @@ func (n *Node) serve() error {
 }
 
 // Addresses returns the addresses of the API and of the metrics.
-func (n *Node) Addresses() (api, metrics string) {
-	if n.monitor != nil {
-		metrics = n.monitor.Address()
+func (n *Node) Addresses() (api, metricsCollector string) {
+	if n.metricsServer != nil {
+		metricsCollector = n.metricsServer.Address()
 	}
-	return n.apiAddress, metrics
+	return n.apiAddress, metricsCollector
 }
 
 // Done returns a channel that is closed when the peer cannot continue. Err returns the cause.
@@ -308,19 +308,19 @@ func (n *Node) Err() error {
 		return err
 	}
 	select {
-	case <-n.audit.Lost():
+	case <-n.audit.SyncFailed():
 		return n.audit.Err()
 	default:
 		return nil
 	}
 }
 
-// ending closes done when the cluster or the audit log fails permanently. Without an audit log,
+// closeDoneOnFailure closes done when the cluster or the audit log fails permanently. Without an audit log,
 // the peer could only vote, or lead without ever answering.
-func (n *Node) ending() {
+func (n *Node) closeDoneOnFailure() {
 	select {
 	case <-n.cluster.Done():
-	case <-n.audit.Lost():
+	case <-n.audit.SyncFailed():
 	}
 	close(n.done)
 }
@@ -339,21 +339,21 @@ func (n *Node) Stop(ctx context.Context) error {
 		add(n.api.Shutdown(ctx))
 	}
 	n.cancel()
-	if n.monitor != nil {
-		add(n.monitor.Close())
+	if n.metricsServer != nil {
+		add(n.metricsServer.Close())
 	}
 	n.loops.Wait()
 	if n.cluster != nil {
 		add(n.cluster.Shutdown(ctx))
 	}
 	if n.store != nil {
-		add(n.store.EndSeries())
+		add(n.store.FlushDenials())
 	}
 	if n.audit != nil {
 		add(n.audit.Close())
 	}
-	if n.output != nil {
-		n.output.Close()
+	if n.auditForwarder != nil {
+		n.auditForwarder.Close()
 	}
 	if n.store != nil {
 		n.store.Close()
@@ -361,14 +361,14 @@ func (n *Node) Stop(ctx context.Context) error {
 	if n.seal != nil {
 		n.seal.Lock()
 	}
-	if n.custody != nil {
-		n.custody.DropCollected()
+	if n.keyManager != nil {
+		n.keyManager.WipeCollectedShares()
 	}
 	for _, k := range n.keepers {
 		k.(*keeper.Client).Close()
 	}
-	if n.source != nil {
-		add(n.source.Close())
+	if n.identitySource != nil {
+		add(n.identitySource.Close())
 	}
 	return errors.Join(errs...)
 }

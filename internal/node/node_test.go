@@ -18,15 +18,15 @@ import (
 // and the same read from all.
 func TestPutAndGetThroughEveryPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
 	for i := range 3 {
 		path := fmt.Sprintf("tenants/acme/db-%d", i)
-		if _, err := c.Client(nodetest.Role("superuser"), i).Put(ctx, path, map[string]string{"password": fmt.Sprint("s3cret-", i)}, nil); err != nil {
+		if _, err := c.Client(nodetest.RolePath("superuser"), i).Put(ctx, path, map[string]string{"password": fmt.Sprint("s3cret-", i)}, nil); err != nil {
 			t.Fatal(err)
 		}
 		for j := range 3 {
-			values, answer, err := c.Client(nodetest.Role("superuser"), j).Get(ctx, path, 0)
+			values, answer, err := c.Client(nodetest.RolePath("superuser"), j).Get(ctx, path, 0)
 			if err != nil || values["password"] != fmt.Sprint("s3cret-", i) || answer.Version != 1 {
 				t.Fatalf("written through peer %d, read through %d: %v %v %v", i+1, j+1, values, answer, err)
 			}
@@ -38,15 +38,15 @@ func TestPutAndGetThroughEveryPeer(t *testing.T) {
 // that another peer may fail.
 func TestSlowStatusDoesNotCountAWipedPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	wiped := (c.Leader() + 1) % 3
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	wiped := (c.WaitLeader() + 1) % 3
 	other := (wiped + 1) % 3
 	c.Stop(wiped)
 	if err := os.RemoveAll(c.DataDir(wiped)); err != nil {
 		t.Fatal(err)
 	}
 	c.Start(wiped)
-	cl := c.Client(nodetest.Role("superuser"), other)
+	cl := c.Client(nodetest.RolePath("superuser"), other)
 	nodetest.Eventually(t, "the wiped peer answers and is not counted", func() error {
 		status, err := cl.Status(context.Background())
 		if err != nil {
@@ -54,8 +54,8 @@ func TestSlowStatusDoesNotCountAWipedPeer(t *testing.T) {
 		}
 		for _, p := range status.Peers {
 			if p.State == "forming" && p.Reachable {
-				if status.Tolerance != 0 {
-					t.Fatalf("one of three peers lost its data, and %d more may be lost", status.Tolerance)
+				if status.FailureTolerance != 0 {
+					t.Fatalf("one of three peers lost its data, and %d more may be lost", status.FailureTolerance)
 				}
 				return nil
 			}
@@ -66,10 +66,10 @@ func TestSlowStatusDoesNotCountAWipedPeer(t *testing.T) {
 
 // Without a majority, a change is certainly not made, and the caller learns that. This also
 // holds if the caller's time limit ends before the peer's.
-func TestSlowWithoutAMajorityNothingIsInDoubt(t *testing.T) {
+func TestSlowWritesWithoutQuorumFailDefinitely(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	left := c.Leader()
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	left := c.WaitLeader()
 	c.Stop((left + 1) % 3)
 	c.Stop((left + 2) % 3)
 	nodetest.Eventually(t, "the one that is left knows no leader", func() error {
@@ -87,7 +87,7 @@ func TestSlowWithoutAMajorityNothingIsInDoubt(t *testing.T) {
 		"remove": func(ctx context.Context, cl *client.Client) error { return cl.RemoveMember(ctx, "nexus-3") },
 	} {
 		t.Run(name, func(t *testing.T) {
-			cl := c.Client(nodetest.Role("superuser"))
+			cl := c.Client(nodetest.RolePath("superuser"))
 			ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 			defer cancel()
 			if err := change(ctx, cl); secret.CodeOf(err) != secret.CodeUnavailable || !strings.Contains(err.Error(), "leader") {

@@ -24,51 +24,51 @@ import (
 
 func raftDir(dataDir string) string { return filepath.Join(dataDir, "raft") }
 
-// Recovery holds the arguments of Recover.
-type Recovery struct {
-	DataDir, AuditDir string           // as in Config
-	Address           string           // new host:port of this peer for other peers
-	Others            []cluster.Report // reports of the other survivors; without Force, none may be newer
-	Who               string           // name of the operator for the audit log
+// RecoverOptions holds the arguments of Recover.
+type RecoverOptions struct {
+	DataDir, AuditDir string                  // as in Config
+	Address           string                  // new host:port of this peer for other peers
+	OtherReports      []cluster.DataDirReport // reports of the other survivors; without Force, none may be newer
+	Operator          string                  // name of the operator for the audit log
 	Force, DryRun     bool
-	Mistaken          bool // see cluster.Recovery
+	Mistaken          bool // see cluster.RecoverOptions
 	Logger            *slog.Logger
 }
 
 // Inspect returns a report on a stopped peer's data directory.
-func Inspect(ctx context.Context, dataDir string) (cluster.Report, error) {
+func Inspect(ctx context.Context, dataDir string) (cluster.DataDirReport, error) {
 	return cluster.InspectData(ctx, raftDir(dataDir))
 }
 
 // Recover turns the stopped peer into a cluster of its own: see cluster.Recover.
-func Recover(ctx context.Context, r Recovery) (before cluster.Report, incarnation uint64, err error) {
+func Recover(ctx context.Context, r RecoverOptions) (before cluster.DataDirReport, incarnation uint64, err error) {
 	if before, err = Inspect(ctx, r.DataDir); err != nil {
 		return before, 0, err
 	}
 	do := func(dry bool) error {
-		before, incarnation, err = cluster.Recover(ctx, cluster.Recovery{Dir: raftDir(r.DataDir), Address: r.Address, Others: r.Others,
-			StateMachine: machine{fsm.New(fsm.Options{})}, Logger: r.Logger, Force: r.Force, Mistaken: r.Mistaken, DryRun: dry})
+		before, incarnation, err = cluster.Recover(ctx, cluster.RecoverOptions{Dir: raftDir(r.DataDir), Address: r.Address, OtherSurvivors: r.OtherReports,
+			StateMachine: stateMachineAdapter{fsm.New(fsm.Options{})}, Logger: r.Logger, Force: r.Force, AllowSuperseded: r.Mistaken, DryRun: dry})
 		return err
 	}
 	if err := do(true); err != nil || r.DryRun {
 		return before, incarnation, err
 	}
-	dir, err := auditOf(r.DataDir, r.AuditDir)
+	dir, err := existingAuditDir(r.DataDir, r.AuditDir)
 	if err != nil {
 		return before, 0, err
 	}
-	record := audit.Record{Op: "cluster.recover", By: "the data directory", Caller: r.Who, Index: before.LastIndex,
+	record := audit.Record{Op: "cluster.recover", GrantedBy: "the data directory", Caller: r.Operator, Index: before.LastIndex,
 		Detail: fmt.Sprintf("from incarnation %d, entry %d of term %d, force %t", before.Incarnation, before.LastIndex, before.LastTerm, r.Force)}
-	err = onRecord(dir, before.ID, record, func() (string, error) {
+	err = runWithOfflineAudit(dir, before.ID, record, func() (string, error) {
 		err := do(false)
 		return fmt.Sprintf("incarnation %d", incarnation), err
 	})
-	return before, incarnation, errors.Join(err, giveBack(r.DataDir), giveBack(dir))
+	return before, incarnation, errors.Join(err, chownToDirOwner(r.DataDir), chownToDirOwner(dir))
 }
 
-// giveBack gives all files in dir to the owner of dir. Root may work on the data of a service that runs as
+// chownToDirOwner gives all files in dir to the owner of dir. Root may work on the data of a service that runs as
 // another user, and that user must be able to read the new files.
-func giveBack(dir string) error {
+func chownToDirOwner(dir string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {
 		return err
@@ -85,8 +85,8 @@ func giveBack(dir string) error {
 	})
 }
 
-// auditOf returns the directory of a stopped peer's audit log, which must exist.
-func auditOf(dataDir, auditDir string) (string, error) {
+// existingAuditDir returns the directory of a stopped peer's audit log, which must exist.
+func existingAuditDir(dataDir, auditDir string) (string, error) {
 	dir := (&Config{DataDir: dataDir, AuditDir: auditDir}).auditDir()
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return "", fmt.Errorf("there is no audit log in %s, and nothing is done off the record: name its directory", dir)
@@ -94,17 +94,17 @@ func auditOf(dataDir, auditDir string) (string, error) {
 	return dir, nil
 }
 
-// Restoring holds the arguments of Restore.
-type Restoring struct {
-	backup.Reading
+// RestoreOptions holds the arguments of Restore.
+type RestoreOptions struct {
+	backup.ReadOptions
 	DataDir, AuditDir string // as in Config; DataDir may hold only the audit log
 	ID, Address       string // id of the peer, and its host:port for other peers
-	Who               string // name of the operator for the audit log
+	Operator          string // name of the operator for the audit log
 	// Rehearsal makes a cluster that never writes to an archive, whatever its peers are configured with.
 	Rehearsal bool
-	// Agree, if set, is called after the archive was verified and before anything is written. Its error
+	// Confirm, if set, is called after the archive was verified and before anything is written. Its error
 	// ends Restore.
-	Agree func(backup.Report) error
+	Confirm func(backup.Report) error
 }
 
 // Restore creates a data directory from an archive, after it has verified the archive. The
@@ -113,45 +113,45 @@ type Restoring struct {
 //
 // The peer starts sealed. 'spikectl operator restore' opens it with the shares of the archived
 // cluster. Other peers then join it.
-func Restore(ctx context.Context, r Restoring) (report backup.Report, incarnation uint64, err error) {
-	report, seeding, err := r.Seeding(ctx)
-	if err == nil && r.Agree != nil {
-		err = r.Agree(report)
+func Restore(ctx context.Context, r RestoreOptions) (report backup.Report, incarnation uint64, err error) {
+	report, seeding, err := r.PrepareSeed(ctx)
+	if err == nil && r.Confirm != nil {
+		err = r.Confirm(report)
 	}
 	if err != nil {
 		return report, 0, err
 	}
 	incarnation = seeding.Incarnation + rand.Uint64N(1<<20)
 	if r.Rehearsal {
-		incarnation = rehearsal.Of(incarnation)
+		incarnation = rehearsal.IncarnationFor(incarnation)
 	}
 	seeding.Dir, seeding.ID, seeding.Address, seeding.Incarnation, seeding.Logger = raftDir(r.DataDir), r.ID, r.Address, incarnation, r.Logger
 	if err := durable.MkdirAll(r.DataDir); err != nil {
 		return report, 0, err
 	}
 	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d", report.Cluster, report.Incarnation, incarnation)
-	record := audit.Record{Op: "snapshot.restore", By: "recovery shares", Caller: r.Who, Index: seeding.StateIndex, Detail: detail}
+	record := audit.Record{Op: "snapshot.restore", GrantedBy: "recovery shares", Caller: r.Operator, Index: seeding.StateIndex, Detail: detail}
 	auditDir := (&Config{DataDir: r.DataDir, AuditDir: r.AuditDir}).auditDir()
-	err = onRecord(auditDir, r.ID, record, func() (string, error) { return detail, cluster.Seed(ctx, seeding) })
-	return report, incarnation, errors.Join(err, giveBack(r.DataDir), giveBack(auditDir))
+	err = runWithOfflineAudit(auditDir, r.ID, record, func() (string, error) { return detail, cluster.Seed(ctx, seeding) })
+	return report, incarnation, errors.Join(err, chownToDirOwner(r.DataDir), chownToDirOwner(auditDir))
 }
 
-// onRecord runs do, which changes the data of a peer. It records the intent before, and the
+// runWithOfflineAudit runs do, which changes the data of a peer. It records the intent before, and the
 // outcome after, in the audit log in dir. do returns the details of the outcome.
-func onRecord(dir, peer string, record audit.Record, do func() (string, error)) (err error) {
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, FileBytes: Default().AuditFileBytes})
+func runWithOfflineAudit(dir, peer string, record audit.Record, do func() (string, error)) (err error) {
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, MaxFileBytes: DefaultConfig().AuditFileBytes})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
-	record.Phase, record.Decision = audit.PhaseIntent, audit.Allow
+	record.Phase, record.Decision = audit.PhaseIntent, audit.DecisionAllow
 	if err := log.Append(record, true); err != nil {
 		return err
 	}
 	detail, failed := do()
 	record.Phase, record.Result, record.Detail = audit.PhaseOutcome, "ok", detail
 	if failed != nil {
-		record.Decision, record.Result = audit.Refuse, "interrupted"
+		record.Decision, record.Result = audit.DecisionRefuse, "interrupted"
 	}
 	return errors.Join(failed, log.Append(record, true))
 }

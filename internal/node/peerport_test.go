@@ -17,7 +17,7 @@ import (
 // same authority. It also refuses peers of another authority or trust domain.
 func TestPeerPortIsForPeers(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	address := c.Node(0).Status(t.Context()).Peers[0].Address
 	elsewhere := func(domain string) *identity.Source {
 		a, err := devca.Serve(t.Context(), devca.Options{Dir: filepath.Join(t.TempDir(), "id"), TrustDomain: domain, Logger: slog.New(slog.DiscardHandler)})
@@ -29,7 +29,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: nodetest.Patience})
+		s, err := identity.Open(t.Context(), identity.Options{Socket: socket, Timeout: nodetest.Timeout})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -38,7 +38,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	}
 	// talks reports whether the port sends any data to source, apart from its alert.
 	talks := func(source *identity.Source, protocol string) bool {
-		config := source.Client(nodetest.Anyone)
+		config := source.Client(nodetest.AllowAnyID)
 		config.VerifyPeerCertificate, config.InsecureSkipVerify = nil, true // the certificate does not matter
 		config.MinVersion, config.NextProtos = tls.VersionTLS13, []string{protocol}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
@@ -55,13 +55,13 @@ func TestPeerPortIsForPeers(t *testing.T) {
 	}
 	before := c.Node(0).Status(t.Context()).Peers[0]
 	for what, source := range map[string]*identity.Source{
-		"an application":              c.Source("/workload/web"),
-		"a superuser":                 c.Source(nodetest.Role("superuser")),
-		"the bootstrap":               c.Source("/spike/bootstrap"),
-		"a Keeper":                    c.Source("/spike/keeper/keeper-1"),
-		"a Nexus without an id":       c.Source("/spike/nexus"),
+		"an application":              c.IdentitySource("/workload/web"),
+		"a superuser":                 c.IdentitySource(nodetest.RolePath("superuser")),
+		"the bootstrap":               c.IdentitySource("/spike/bootstrap"),
+		"a Keeper":                    c.IdentitySource("/spike/keeper/keeper-1"),
+		"a Nexus without an id":       c.IdentitySource("/spike/nexus"),
 		"a peer of another domain":    elsewhere("other.example"),
-		"a peer of another authority": elsewhere(nodetest.Domain),
+		"a peer of another authority": elsewhere(nodetest.TrustDomain),
 	} {
 		for _, protocol := range []string{"h2", "spike-raft/1", "spike-ask/1"} {
 			if talks(source, protocol) {
@@ -69,7 +69,7 @@ func TestPeerPortIsForPeers(t *testing.T) {
 			}
 		}
 	}
-	if !talks(c.Source("/spike/nexus/nexus-2"), "h2") {
+	if !talks(c.IdentitySource("/spike/nexus/nexus-2"), "h2") {
 		t.Error("a peer was not let in")
 	}
 	if after := c.Node(0).Status(t.Context()).Peers[0]; after.DataHash != before.DataHash || after.AuditCount != before.AuditCount {

@@ -11,46 +11,46 @@ import (
 )
 
 const (
-	// readyLag is the largest number of committed entries that a ready peer has not applied yet.
-	readyLag = 1024
-	// readyContact is the longest time since the last contact with the leader, in heartbeats.
-	readyContact = 4
+	// maxReadyLag is the largest number of committed entries that a ready peer has not applied yet.
+	maxReadyLag = 1024
+	// maxMissedHeartbeats is the longest time since the last contact with the leader, in heartbeats.
+	maxMissedHeartbeats = 4
 )
 
-var errStuck = errors.New("stands still")
+var errStalled = errors.New("stands still")
 
-// live returns an error if this peer has stalled permanently: see cluster.Node.Alive. It never
+// checkLiveness returns an error if this peer has stalled permanently: see cluster.Node.CheckAlive. It never
 // depends on keys, a leader or other peers, because a cluster that starts would then kill itself.
-func (n *Node) live() error {
-	if n.cluster.Alive() != nil {
-		return errStuck // the log has the details
+func (n *Node) checkLiveness() error {
+	if n.cluster.CheckAlive() != nil {
+		return errStalled // the log has the details
 	}
 	return nil
 }
 
-// ready returns nil if clients should use this peer, and otherwise a short reason.
-func (n *Node) ready() error {
+// checkReadiness returns nil if clients should use this peer, and otherwise a short reason.
+func (n *Node) checkReadiness() error {
 	if n.cluster.Err() != nil { // the state of the cluster changes only a moment later
 		return errors.New("not ready: stopped")
 	}
-	leaving, _ := n.Draining()
-	return readiness(n.cluster.Status(), leaving, n.store.Sealed(), n.audit.Err() != nil, n.source.Check(n.now()) != nil, readyContact*n.cfg.Heartbeat)
+	leaving, _ := n.DrainState()
+	return evaluateReadiness(n.cluster.Status(), leaving, n.store.Sealed(), n.audit.Err() != nil, n.identitySource.Check(n.now()) != nil, maxMissedHeartbeats*n.cfg.Heartbeat)
 }
 
-// readyText says in a few words whether clients should use this peer.
-func (n *Node) readyText() string {
-	if err := n.ready(); err != nil {
+// readinessText says in a few words whether clients should use this peer.
+func (n *Node) readinessText() string {
+	if err := n.checkReadiness(); err != nil {
 		return err.Error()
 	}
 	return "serving"
 }
 
-func readiness(s cluster.Status, draining, sealed, unaudited, stranger bool, contact time.Duration) error {
-	member := s.State == cluster.Leads || s.State == cluster.Follower
+func evaluateReadiness(s cluster.Status, draining, sealed, unaudited, noIdentity bool, contact time.Duration) error {
+	member := s.State == cluster.StateLeader || s.State == cluster.StateFollower
 	switch {
-	case stranger: // clients refuse it
+	case noIdentity: // clients refuse it
 		return errors.New("not ready: no identity")
-	case s.State == cluster.Candidate || member && s.Leader == "":
+	case s.State == cluster.StateCandidate || member && s.Leader == "":
 		return errors.New("not ready: no leader")
 	case !member:
 		return fmt.Errorf("not ready: %s", s.State)
@@ -60,50 +60,50 @@ func readiness(s cluster.Status, draining, sealed, unaudited, stranger bool, con
 		return errors.New("not ready: sealed")
 	case unaudited:
 		return errors.New("not ready: no audit")
-	case s.State == cluster.Follower && (s.LastContact < 0 || s.LastContact > contact):
+	case s.State == cluster.StateFollower && (s.LastContact < 0 || s.LastContact > contact):
 		return errors.New("not ready: no word from the leader")
-	case s.Lag > readyLag:
+	case s.Lag > maxReadyLag:
 		return errors.New("not ready: behind")
 	}
 	return nil
 }
 
-// lookEvery is the time between two observations. lookAge is the age up to which an observation
+// toleranceCheckInterval is the time between two observations. cachedValueTTL is the age up to which an observation
 // is exported, because an observation may take some seconds.
 const (
-	lookEvery = 5 * time.Second
-	lookAge   = 30 * time.Second
+	toleranceCheckInterval = 5 * time.Second
+	cachedValueTTL         = 30 * time.Second
 )
 
-// look holds the latest observation. It is safe for concurrent use.
-type look[T any] struct {
-	mu sync.Mutex // guards the fields below
-	at time.Time
-	of T
+// cachedValue holds the latest observation. It is safe for concurrent use.
+type cachedValue[T any] struct {
+	mu        sync.Mutex // guards the fields below
+	updatedAt time.Time
+	value     T
 }
 
-func (l *look[T]) set(now time.Time, v T) {
+func (l *cachedValue[T]) set(now time.Time, v T) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.at, l.of = now, v
+	l.updatedAt, l.value = now, v
 }
 
-// recent returns the latest observation, unless it is older than lookAge.
-func (l *look[T]) recent(now time.Time) (T, bool) {
+// getIfFresh returns the latest observation, unless it is older than cachedValueTTL.
+func (l *cachedValue[T]) getIfFresh(now time.Time) (T, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.of, !l.at.IsZero() && now.Sub(l.at) <= lookAge
+	return l.value, !l.updatedAt.IsZero() && now.Sub(l.updatedAt) <= cachedValueTTL
 }
 
-// runWatch keeps the failure tolerance, which only the leader can observe, up to date.
-func (n *Node) runWatch() {
+// runFailureToleranceMonitor keeps the failure tolerance, which only the leader can observe, up to date.
+func (n *Node) runFailureToleranceMonitor() {
 	for {
-		if tolerance, err := n.cluster.Tolerance(); err == nil {
-			n.tolerance.set(n.now(), tolerance)
+		if tolerance, err := n.cluster.FailureTolerance(); err == nil {
+			n.failureTolerance.set(n.now(), tolerance)
 		} else {
-			n.tolerance.set(time.Time{}, 0)
+			n.failureTolerance.set(time.Time{}, 0)
 		}
-		if !wait.Sleep(n.ctx, lookEvery) {
+		if !wait.Sleep(n.ctx, toleranceCheckInterval) {
 			return
 		}
 	}

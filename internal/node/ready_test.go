@@ -18,33 +18,33 @@ import (
 func TestReadiness(t *testing.T) {
 	t.Parallel()
 	type facts struct {
-		s                                     cluster.Status
-		draining, sealed, unaudited, stranger bool
+		s                                       cluster.Status
+		draining, sealed, unaudited, noIdentity bool
 	}
 	for _, c := range []struct {
 		want string
 		what func(*facts)
 	}{
 		{"", func(*facts) {}},
-		{"", func(f *facts) { f.s.State, f.s.LastContact = cluster.Leads, 0 }},
+		{"", func(f *facts) { f.s.State, f.s.LastContact = cluster.StateLeader, 0 }},
 		{"", func(f *facts) { f.s.Lag = node.ReadyLag }},
 		{"not ready: behind", func(f *facts) { f.s.Lag = node.ReadyLag + 1 }},
 		{"not ready: no leader", func(f *facts) { f.s.Leader = "" }},
-		{"not ready: no leader", func(f *facts) { f.s.State = cluster.Candidate }},
+		{"not ready: no leader", func(f *facts) { f.s.State = cluster.StateCandidate }},
 		{"not ready: no word from the leader", func(f *facts) { f.s.LastContact = time.Second + 1 }},
 		{"not ready: no word from the leader", func(f *facts) { f.s.LastContact = -1 }},
-		{"not ready: forming", func(f *facts) { f.s = cluster.Status{State: cluster.Forming} }},
-		{"not ready: removed", func(f *facts) { f.s.State = cluster.Removed }},
-		{"not ready: stopped", func(f *facts) { f.s.State = cluster.Stopped }},
+		{"not ready: forming", func(f *facts) { f.s = cluster.Status{State: cluster.StateForming} }},
+		{"not ready: removed", func(f *facts) { f.s.State = cluster.StateRemoved }},
+		{"not ready: stopped", func(f *facts) { f.s.State = cluster.StateStopped }},
 		{"not ready: draining", func(f *facts) { f.draining = true }},
 		{"not ready: sealed", func(f *facts) { f.sealed = true }},
 		{"not ready: no audit", func(f *facts) { f.unaudited = true }},
-		{"not ready: no identity", func(f *facts) { f.stranger = true }},
+		{"not ready: no identity", func(f *facts) { f.noIdentity = true }},
 	} {
-		f := facts{s: cluster.Status{State: cluster.Follower, Leader: "a", LastContact: time.Second}}
+		f := facts{s: cluster.Status{State: cluster.StateFollower, Leader: "a", LastContact: time.Second}}
 		c.what(&f)
 		got := ""
-		if err := node.Readiness(f.s, f.draining, f.sealed, f.unaudited, f.stranger, time.Second); err != nil {
+		if err := node.Readiness(f.s, f.draining, f.sealed, f.unaudited, f.noIdentity, time.Second); err != nil {
 			got = err.Error()
 		}
 		if got != c.want {
@@ -73,7 +73,7 @@ func TestSlowProbes(t *testing.T) {
 			return nil
 		})
 	}
-	c.Leader()
+	c.WaitLeader()
 	for i := range 3 {
 		probes("without a root key", i, http.StatusServiceUnavailable, "not ready: sealed")
 	}
@@ -87,7 +87,7 @@ func TestSlowProbes(t *testing.T) {
 	if err := os.Rename(audit, audit+".away"); err != nil {
 		t.Fatal(err)
 	}
-	one, short := c.Client(nodetest.Role("superuser"), 0), func() context.Context {
+	one, short := c.Client(nodetest.RolePath("superuser"), 0), func() context.Context {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		t.Cleanup(cancel)
 		return ctx
@@ -129,10 +129,10 @@ func TestSlowProbes(t *testing.T) {
 // A peer whose Raft cannot continue is not alive.
 func TestLivenessEnds(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: withMetrics})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: withMetrics})
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	c.Node(0).ProposeNewer(ctx)
+	c.Node(0).ProposeUnknownLevel(ctx)
 	nodetest.Eventually(t, "it is not alive", func() error {
 		if got, said := fetch(t, c, 0, "/livez"); got != http.StatusServiceUnavailable || said != "stands still\n" {
 			return fmt.Errorf("%d %s", got, said)

@@ -14,19 +14,19 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// holder is a proxy in front of a peer. While it holds, it keeps the data that clients send,
+// delayingProxy is a proxy in front of a peer. While it holds, it keeps the data that clients send,
 // like the socket of a frozen peer. After the release it delivers that data, even if the
 // clients have left.
-type holder struct {
+type delayingProxy struct {
 	address string
 	mu      sync.Mutex // guards held
 	held    chan struct{}
 	done    chan struct{} // receives a value for each answer to held data
 }
 
-func hold(t *testing.T, peer string) *holder {
+func newDelayingProxy(t *testing.T, peer string) *delayingProxy {
 	l := nodetest.Listen(t, "127.0.0.1:0")
-	h := &holder{address: l.Addr().String(), done: make(chan struct{}, 16)}
+	h := &delayingProxy{address: l.Addr().String(), done: make(chan struct{}, 16)}
 	t.Cleanup(func() { l.Close() })
 	go func() {
 		for {
@@ -49,7 +49,7 @@ func hold(t *testing.T, peer string) *holder {
 }
 
 // deliver copies the data of a client. It closes late if some of the data was held.
-func (h *holder) deliver(to io.Writer, from io.Reader, late chan struct{}) {
+func (h *delayingProxy) deliver(to io.Writer, from io.Reader, late chan struct{}) {
 	for b := make([]byte, 64<<10); ; {
 		n, err := from.Read(b)
 		if n > 0 {
@@ -70,7 +70,7 @@ func (h *holder) deliver(to io.Writer, from io.Reader, late chan struct{}) {
 	}
 }
 
-func (h *holder) answer(to io.Writer, from io.Reader, late chan struct{}) {
+func (h *delayingProxy) answer(to io.Writer, from io.Reader, late chan struct{}) {
 	for b := make([]byte, 64<<10); ; {
 		n, err := from.Read(b)
 		if err != nil {
@@ -87,7 +87,7 @@ func (h *holder) answer(to io.Writer, from io.Reader, late chan struct{}) {
 }
 
 // begin holds all data from now on, until release is called.
-func (h *holder) begin() (release func()) {
+func (h *delayingProxy) begin() (release func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	held := make(chan struct{})
@@ -103,48 +103,48 @@ func (h *holder) begin() (release func()) {
 // Invariant 6: a request lies in the socket of one peer while another peer refuses the same
 // client. Whatever other clients do then, the request changes nothing when the first peer reads
 // it.
-func TestInvariant6RefusedIsNeverMade(t *testing.T) {
+func TestRefusedWriteIsNeverApplied(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Timeout)
 	defer cancel()
 	root := c.Client("/spike/pilot/role/superuser")
 	none := secret.Version(0)
 	value := map[string]string{"v": "x"}
-	do := func(_ types.ChangeAnswer, err error) {
+	do := func(_ types.ChangeResponse, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	policy := types.Policy{Name: "p", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/web"), Path: prefix("a"), Permissions: []string{"read"}}
-	h := hold(t, c.Address(0)[len("https://"):])
+	policy := types.Policy{Name: "p", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/web"), Path: prefixPattern("a"), Permissions: []string{"read"}}
+	h := newDelayingProxy(t, c.Address(0)[len("https://"):])
 	for name, test := range map[string]struct {
-		ask            func(context.Context, *client.Client) (types.ChangeAnswer, error)
+		ask            func(context.Context, *client.Client) (types.ChangeResponse, error)
 		before, change func()
 		want           secret.Code
 		stays          func() error
 	}{
 		"purge": {want: secret.CodeNotFound,
-			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.Purge(ctx, "purge")
 			},
 			change: func() { do(root.Put(ctx, "purge", value, nil)) },
 			stays:  func() error { _, _, err := root.Get(ctx, "purge", 0); return err }},
 		"create": {want: secret.CodeConflict, before: func() { do(root.Put(ctx, "create", value, nil)) },
-			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.Put(ctx, "create", value, &none)
 			},
 			change: func() { do(root.Purge(ctx, "create")) },
-			stays:  func() error { _, err := root.Metadata(ctx, "create"); return gone(err) }},
+			stays:  func() error { _, err := root.Metadata(ctx, "create"); return checkNotFound(err) }},
 		"undelete": {want: secret.CodeNotFound, before: func() { do(root.Put(ctx, "undelete", value, nil)) },
-			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.Undelete(ctx, "undelete")
 			},
 			change: func() { do(root.Delete(ctx, "undelete")) },
-			stays:  func() error { _, _, err := root.Get(ctx, "undelete", 0); return gone(err) }},
+			stays:  func() error { _, _, err := root.Get(ctx, "undelete", 0); return checkNotFound(err) }},
 		"policy": {want: secret.CodeNotFound,
-			ask: func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
+			ask: func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 				return cl.DeletePolicy(ctx, "p")
 			},
 			change: func() { do(root.PutPolicy(ctx, policy)) },
@@ -153,8 +153,8 @@ func TestInvariant6RefusedIsNeverMade(t *testing.T) {
 		if test.before != nil {
 			test.before()
 		}
-		cl, err := client.New(client.Config{Addresses: []string{h.address, c.Address(1)}, TLS: c.Source("/spike/pilot/role/superuser").Client(nodetest.Anyone),
-			Attempt: 500 * time.Millisecond})
+		cl, err := client.New(client.Config{Addresses: []string{h.address, c.Address(1)}, TLS: c.IdentitySource("/spike/pilot/role/superuser").Client(nodetest.AllowAnyID),
+			AttemptTimeout: 500 * time.Millisecond})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -178,8 +178,8 @@ func TestInvariant6RefusedIsNeverMade(t *testing.T) {
 	}
 }
 
-// gone returns nil if err says that the object does not exist.
-func gone(err error) error {
+// checkNotFound returns nil if err says that the object does not exist.
+func checkNotFound(err error) error {
 	if secret.CodeOf(err) == secret.CodeNotFound {
 		return nil
 	}

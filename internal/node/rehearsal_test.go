@@ -23,7 +23,7 @@ import (
 // archivingPeer starts a cluster of one peer with the archive in dir.
 func archivingPeer(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
-	return nodetest.Booted(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
+	return nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.AuditFileBytes = "file://"+dir, 2<<10
 	}})
 }
@@ -42,11 +42,11 @@ func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 }
 
 // restoredPeer restores the archive in dir into another cluster, and waits until that serves.
-func restoredPeer(t *testing.T, dir string, shares []types.RestoreRequest, rehearse bool) *nodetest.Cluster {
+func restoredPeer(t *testing.T, dir string, shares []types.SubmitShareRequest, rehearse bool) *nodetest.Cluster {
 	t.Helper()
 	c := emptyPeer(t, dir)
-	_, _, err := node.Restore(ctx, node.Restoring{Reading: backup.Reading{Archive: archiveOf(t, dir), Shares: shares},
-		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Who: "a test", Rehearsal: rehearse})
+	_, _, err := node.Restore(ctx, node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: openArchive(t, dir), Shares: shares},
+		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test", Rehearsal: rehearse})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,19 +55,19 @@ func restoredPeer(t *testing.T, dir string, shares []types.RestoreRequest, rehea
 	return c
 }
 
-func giveShares(t *testing.T, c *nodetest.Cluster, shares []types.RestoreRequest) {
+func giveShares(t *testing.T, c *nodetest.Cluster, shares []types.SubmitShareRequest) {
 	t.Helper()
-	cl := c.Client(nodetest.Role("restore"))
+	cl := c.Client(nodetest.RolePath("restore"))
 	for _, s := range shares[:2] {
 		nodetest.Eventually(t, "the share is taken", func() error {
 			_, err := cl.Restore(ctx, s)
-			if r := reason(err); r == "share_given_already" || r == "not_sealed" {
+			if r := errorReason(err); r == "share_given_already" || r == "not_sealed" {
 				return nil
 			}
 			return err
 		})
 	}
-	c.Ready()
+	c.WaitReady()
 }
 
 // saveIndex stores a snapshot, and returns its index.
@@ -107,9 +107,9 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			production := archivingPeer(t, dir)
-			put(t, production.Client(nodetest.Role("superuser")), "a", "archived")
-			shares := recovered(t, production)
-			saveIndex(t, production.Client(nodetest.Role("superuser")))
+			put(t, production.Client(nodetest.RolePath("superuser")), "a", "archived")
+			shares := exportRecoveryShares(t, production)
+			saveIndex(t, production.Client(nodetest.RolePath("superuser")))
 			production.Stop(0)
 			before := filesIn(t, dir)
 
@@ -132,14 +132,14 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			c.Stop(0)
 			c.Configure(0, func(cfg *node.Config) { cfg.RestoreLatest, cfg.Rehearsal = false, false })
 			c.Start(0)
-			c.Ready()
-			_, id, address := c.Join()
-			super := c.Client(nodetest.Role("superuser"))
+			c.WaitReady()
+			_, id, address := c.StartJoiningPeer()
+			super := c.Client(nodetest.RolePath("superuser"))
 			nodetest.Eventually(t, "the peer is added", func() error { return super.AddMember(ctx, id, address) })
 			nodetest.Eventually(t, "the peer is promoted", func() error { return super.PromoteMember(ctx, id) })
-			c.Ready()
+			c.WaitReady()
 			nodetest.Eventually(t, "the new peer leads", func() error {
-				if err := c.Node(0).HandTo(ctx, id); c.Leader() != 1 {
+				if err := c.Node(0).TransferLeadershipTo(ctx, id); c.WaitLeader() != 1 {
 					return fmt.Errorf("not yet: %v", err)
 				}
 				return nil
@@ -150,7 +150,7 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			}
 			_, saving := super.SaveSnapshot(ctx)
 			_, drilling := super.DrillArchive(ctx)
-			if reason(saving) != "rehearsal" || reason(drilling) != "rehearsal" {
+			if errorReason(saving) != "rehearsal" || errorReason(drilling) != "rehearsal" {
 				t.Errorf("save: %v; drill: %v", saving, drilling)
 			}
 			plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
@@ -162,12 +162,12 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			}
 			status := c.Node(1).Status(ctx)
 			for _, p := range status.Peers {
-				if !rehearsal.Is(status.Incarnation) || p.Reachable && !p.Archive.Rehearsal {
+				if !rehearsal.IsIncarnation(status.Incarnation) || p.Reachable && !p.Archive.Rehearsal {
 					t.Errorf("incarnation %d, %s: %+v", status.Incarnation, p.ID, p.Archive)
 				}
 			}
 			c.Configure(1, func(cfg *node.Config) {
-				if findings := fmt.Sprint(node.Examine(ctx, *cfg)); !strings.Contains(findings, "a rehearsal") {
+				if findings := fmt.Sprint(node.Diagnose(ctx, *cfg)); !strings.Contains(findings, "a rehearsal") {
 					t.Errorf("the doctor probes the archive: %s", findings)
 				}
 			})
@@ -186,12 +186,12 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	production := archivingPeer(t, dir)
-	super := production.Client(nodetest.Role("superuser"))
+	super := production.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a", "before")
-	shares := recovered(t, production)
+	shares := exportRecoveryShares(t, production)
 	saveIndex(t, super)
 	stray := restoredPeer(t, dir, shares, false)
-	straySuper := stray.Client(nodetest.Role("superuser"))
+	straySuper := stray.Client(nodetest.RolePath("superuser"))
 	saveIndex(t, straySuper)
 
 	nodetest.Eventually(t, "production raises the alarm, and records a failed drill", func() error {
@@ -199,8 +199,8 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 		raised := slices.ContainsFunc(s.Peers[0].Alarms, func(a types.Alarm) bool {
 			return a.Kind == backup.AlarmSuperseded
 		})
-		if !raised || s.Drill == nil || !strings.Contains(s.Drill.Reason, "higher incarnation") {
-			return fmt.Errorf("%+v, %+v", s.Peers[0].Alarms, s.Drill)
+		if !raised || s.LastDrill == nil || !strings.Contains(s.LastDrill.Reason, "higher incarnation") {
+			return fmt.Errorf("%+v, %+v", s.Peers[0].Alarms, s.LastDrill)
 		}
 		return nil
 	})
@@ -211,7 +211,7 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	saveIndex(t, super)
 	put(t, straySuper, "a", "the stray cluster writes last")
 	saveIndex(t, straySuper)
-	if d := drilled(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
+	if d := runDrill(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
 		t.Errorf("the drill of the stray cluster: %+v", d)
 	}
 	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
@@ -221,7 +221,7 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	stray.Stop(0)
 	production.Stop(0)
 
-	reading := backup.Reading{Archive: archiveOf(t, dir), Shares: shares}
+	reading := backup.ReadOptions{Archive: openArchive(t, dir), Shares: shares}
 	if _, err := backup.Verify(ctx, reading); !errors.As(err, new(*snapshot.ForkError)) {
 		t.Errorf("a reader chose: %v", err)
 	}
@@ -234,7 +234,7 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	}
 	production.Configure(0, func(cfg *node.Config) { cfg.RestoreLatest = true })
 	production.Start(0)
-	refuses(t, production, 0, "two clusters wrote", "--incarnation")
+	wantColdStartError(t, production, 0, "two clusters wrote", "--incarnation")
 }
 
 // Production makes new keys before the second cluster starts, so that one can authenticate nothing that
@@ -242,16 +242,16 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 func TestForkAfterRotation(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	archive := archiveOf(t, dir)
+	archive := openArchive(t, dir)
 	production := archivingPeer(t, dir)
-	super := production.Client(nodetest.Role("superuser"))
+	super := production.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a", "before")
-	shares := recovered(t, production)
+	shares := exportRecoveryShares(t, production)
 	saveIndex(t, super)
-	reading := backup.Reading{Archive: archive, Shares: shares}
+	reading := backup.ReadOptions{Archive: archive, Shares: shares}
 	stray := emptyPeer(t, dir)
-	_, incarnation, err := node.Restore(ctx, node.Restoring{Reading: reading, DataDir: stray.DataDir(0),
-		ID: "nexus-1", Address: stray.PeerAddress(0), Who: "a test"})
+	_, incarnation, err := node.Restore(ctx, node.RestoreOptions{ReadOptions: reading, DataDir: stray.DataDir(0),
+		ID: "nexus-1", Address: stray.PeerAddress(0), Operator: "a test"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -259,12 +259,12 @@ func TestForkAfterRotation(t *testing.T) {
 	saveIndex(t, super)
 	stray.Start(0)
 	giveShares(t, stray, shares)
-	straySuper := stray.Client(nodetest.Role("superuser"))
+	straySuper := stray.Client(nodetest.RolePath("superuser"))
 	saveIndex(t, straySuper)
 	put(t, super, "b", "after")
 	saveIndex(t, super)
 
-	if d := drilled(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
+	if d := runDrill(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
 		t.Errorf("the drill of the stray cluster: %+v", d)
 	}
 	if _, err := backup.Verify(ctx, reading); !errors.As(err, new(*snapshot.ForkError)) {
@@ -279,8 +279,8 @@ func TestForkAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, drop, err := archive.Retain(ctx, report.Objects, snapshot.Retention{Minimum: 1}, map[string]bool{report.Name: true})
-	if err != nil || slices.ContainsFunc(drop, func(i snapshot.Item) bool { return i.Incarnation == 1 }) {
+	_, drop, err := archive.Retain(ctx, report.Objects, snapshot.Retention{Minimum: 1}, map[string]bool{report.SnapshotName: true})
+	if err != nil || slices.ContainsFunc(drop, func(i snapshot.ObjectInfo) bool { return i.Incarnation == 1 }) {
 		t.Errorf("retention drops %v, %v", drop, err)
 	}
 }

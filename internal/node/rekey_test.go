@@ -25,9 +25,9 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// settled waits until every running peer uses the current root key. No key from before the
+// waitRekeyFinished waits until every running peer uses the current root key. No key from before the
 // rekey may be in use, and no record may be under one.
-func settled(t *testing.T, c *nodetest.Cluster, cl *client.Client) (set types.ShareSet) {
+func waitRekeyFinished(t *testing.T, c *nodetest.Cluster, cl *client.Client) (set types.ShareSet) {
 	t.Helper()
 	nodetest.Eventually(t, "the rekey is over", func() error {
 		keys, err := cl.Keys(ctx)
@@ -52,15 +52,15 @@ func settled(t *testing.T, c *nodetest.Cluster, cl *client.Client) (set types.Sh
 	return set
 }
 
-// hammer makes each peer read and write continuously. A failed request is not retried, and
+// startLoad makes each peer read and write continuously. A failed request is not retried, and
 // fails the test.
-func hammer(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func()) {
+func startLoad(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func()) {
 	t.Helper()
 	end := make(chan struct{})
 	done = new(atomic.Int64)
 	var wg sync.WaitGroup
 	for i := range c.Addresses() {
-		hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.Source(nodetest.Role("superuser")).Client(nodetest.Anyone)}}
+		hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.IdentitySource(nodetest.RolePath("superuser")).Client(nodetest.AllowAnyID)}}
 		post := func(route string, q, a any) error {
 			body, _ := json.Marshal(q)
 			response, err := hc.Post(c.Address(i)+route, "application/json", bytes.NewReader(body))
@@ -85,7 +85,7 @@ func hammer(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func())
 				default:
 				}
 				path, want := fmt.Sprintf("load/%d", i), fmt.Sprint(n)
-				var changed types.ChangeAnswer
+				var changed types.ChangeResponse
 				if err := post(types.RouteSecretPut, types.PutRequest{Path: path, Values: secret.Values{"v": secret.Text(want)}}, &changed); err != nil {
 					t.Errorf("put through peer %d: %v", i+1, err)
 					return
@@ -106,18 +106,18 @@ func hammer(t *testing.T, c *nodetest.Cluster) (done *atomic.Int64, stop func())
 
 // Several rekeys in a row, one by each peer, with different numbers and different Keepers. No
 // request fails. Peers that start afterwards unseal with only the new shares.
-func TestSlowInvariant10RekeyUnderLoad(t *testing.T) {
+func TestSlowRekeyUnderLoad(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Keepers: 5})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Keepers: 5})
+	su := c.Client(nodetest.RolePath("superuser"))
 	for i := range 40 {
 		if _, err := su.Put(ctx, fmt.Sprintf("kept/%d", i), map[string]string{"v": fmt.Sprint(i)}, nil); err != nil {
 			t.Fatal(err)
 		}
 	}
-	done, stop := hammer(t, c)
+	done, stop := startLoad(t, c)
 	defer stop()
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	sets := map[string]bool{}
 	for r, q := range []types.RekeyRequest{
 		{Shares: 4, Threshold: 3, Keepers: []string{"keeper-2", "keeper-3", "keeper-4", "keeper-5"}},
@@ -125,15 +125,15 @@ func TestSlowInvariant10RekeyUnderLoad(t *testing.T) {
 		{},
 	} {
 		before := done.Load()
-		if err := c.Client(nodetest.Role("superuser"), (leader+r)%3).Rekey(ctx, q); err != nil {
+		if err := c.Client(nodetest.RolePath("superuser"), (leader+r)%3).Rekey(ctx, q); err != nil {
 			t.Fatal(err)
 		}
-		set := settled(t, c, su)
+		set := waitRekeyFinished(t, c, su)
 		if sets[set.ID] || q.Shares > 0 && (set.Shares != q.Shares || set.Threshold != q.Threshold || strings.Join(set.Keepers, " ") != strings.Join(q.Keepers, " ")) {
 			t.Fatalf("%+v became %+v", q, set)
 		}
 		sets[set.ID] = true
-		if list, _ := keysOf(t, su, "data"); list[0] != "current" || len(list) != r+2 {
+		if list, _ := keyEpochs(t, su, "data"); list[0] != "current" || len(list) != r+2 {
 			t.Error("the data key was not rotated once with each rekey: ", list)
 		}
 		nodetest.Eventually(t, "the load goes on", func() error {
@@ -150,9 +150,9 @@ func TestSlowInvariant10RekeyUnderLoad(t *testing.T) {
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.Ready()
+	c.WaitReady()
 	for i := range 3 {
-		cl := c.Client(nodetest.Role("superuser"), i)
+		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for k := range 40 {
 			if got, _, err := cl.Get(ctx, fmt.Sprintf("kept/%d", k), 0); err != nil || got["v"] != fmt.Sprint(k) {
 				t.Fatal(got, err)
@@ -161,8 +161,8 @@ func TestSlowInvariant10RekeyUnderLoad(t *testing.T) {
 	}
 }
 
-// gate is a proxy in front of a Keeper that can be cut.
-type gate struct {
+// blockingProxy is a proxy in front of a Keeper that can be cut.
+type blockingProxy struct {
 	net.Listener
 	to string
 
@@ -172,8 +172,8 @@ type gate struct {
 	conns []net.Conn
 }
 
-func newGate(t *testing.T, to string) *gate {
-	g := &gate{Listener: nodetest.Listen(t, "127.0.0.1:0"), to: to}
+func newBlockingProxy(t *testing.T, to string) *blockingProxy {
+	g := &blockingProxy{Listener: nodetest.Listen(t, "127.0.0.1:0"), to: to}
 	t.Cleanup(func() { g.close(true); g.Close() })
 	go func() {
 		for {
@@ -203,7 +203,7 @@ func newGate(t *testing.T, to string) *gate {
 }
 
 // hold makes every connection wait until it is released.
-func (g *gate) hold() (release func()) {
+func (g *blockingProxy) hold() (release func()) {
 	g.close(true)
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -217,8 +217,8 @@ func (g *gate) hold() (release func()) {
 	})
 }
 
-// gated makes one peer reach its Keepers through gates.
-func gated(t *testing.T, peer int, gates *[]*gate) func(int, *node.Config) {
+// withKeeperProxies makes one peer reach its Keepers through gates.
+func withKeeperProxies(t *testing.T, peer int, gates *[]*blockingProxy) func(int, *node.Config) {
 	return func(i int, cfg *node.Config) {
 		if i != peer {
 			return
@@ -226,7 +226,7 @@ func gated(t *testing.T, peer int, gates *[]*gate) func(int, *node.Config) {
 		var list []string
 		for _, k := range strings.Split(cfg.Keepers, ",") {
 			name, url, _ := strings.Cut(k, "=")
-			g := newGate(t, strings.TrimPrefix(url, "https://"))
+			g := newBlockingProxy(t, strings.TrimPrefix(url, "https://"))
 			*gates = append(*gates, g)
 			list = append(list, name+"=https://"+g.Addr().String())
 		}
@@ -234,7 +234,7 @@ func gated(t *testing.T, peer int, gates *[]*gate) func(int, *node.Config) {
 	}
 }
 
-func (g *gate) close(cut bool) {
+func (g *blockingProxy) close(cut bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.cut = cut; cut {
@@ -250,15 +250,15 @@ func (g *gate) close(cut bool) {
 // their shares from the peer that has them, even if another one leads.
 func TestRekeyLeavesNoLastPeer(t *testing.T) {
 	t.Parallel()
-	var gates []*gate
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-		gated(t, 1, &gates)(i, cfg)
-		gated(t, 2, &gates)(i, cfg)
+	var gates []*blockingProxy
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
+		withKeeperProxies(t, 1, &gates)(i, cfg)
+		withKeeperProxies(t, 2, &gates)(i, cfg)
 	}})
-	su := c.Client(nodetest.Role("superuser"), 0)
+	su := c.Client(nodetest.RolePath("superuser"), 0)
 	nodetest.Eventually(t, "another peer leads", func() error {
-		if leader := c.Leader(); leader == 0 {
-			return cmp.Or(c.Node(0).HandTo(ctx, "nexus-2"), errors.New("not seen yet"))
+		if leader := c.WaitLeader(); leader == 0 {
+			return cmp.Or(c.Node(0).TransferLeadershipTo(ctx, "nexus-2"), errors.New("not seen yet"))
 		}
 		return nil
 	})
@@ -294,7 +294,7 @@ func TestRekeyLeavesNoLastPeer(t *testing.T) {
 	for _, g := range gates {
 		g.close(false)
 	}
-	settled(t, c, su)
+	waitRekeyFinished(t, c, su)
 }
 
 // A peer that cannot get the new root key still serves with its old keys, reports the problem,
@@ -311,19 +311,19 @@ func TestSlowRekeyWithoutKeepersForOnePeer(t *testing.T) {
 
 // leads is the number of the leader. The third peer cannot reach the Keepers.
 func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
-	var gates []*gate
-	c := nodetest.New(t, nodetest.Options{Configure: gated(t, 2, &gates)})
+	var gates []*blockingProxy
+	c := nodetest.New(t, nodetest.Options{Configure: withKeeperProxies(t, 2, &gates)})
 	c.Bootstrap()
-	c.Ready()
-	su := c.Client(nodetest.Role("superuser"), 0, 1)
+	c.WaitReady()
+	su := c.Client(nodetest.RolePath("superuser"), 0, 1)
 	lead := func() {
 		t.Helper()
 		nodetest.Eventually(t, "the right one leads", func() error {
-			leader := c.Leader()
+			leader := c.WaitLeader()
 			if leader == leads {
 				return nil
 			}
-			return cmp.Or(c.Node(leader).HandTo(ctx, fmt.Sprint("nexus-", leads+1)), errors.New("not seen yet"))
+			return cmp.Or(c.Node(leader).TransferLeadershipTo(ctx, fmt.Sprint("nexus-", leads+1)), errors.New("not seen yet"))
 		})
 	}
 	lead()
@@ -332,7 +332,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 			g.close(closed)
 		}
 	}
-	done, stop := hammer(t, c)
+	done, stop := startLoad(t, c)
 	defer stop()
 	cut(true)
 	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
@@ -357,7 +357,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		}
 		return nil
 	})
-	if err := c.Node(c.Leader()).RotateInherited(time.Now()); err != nil { // check now, not at the next interval
+	if err := c.Node(c.WaitLeader()).RotateInherited(time.Now()); err != nil { // check now, not at the next interval
 		t.Fatal(err)
 	}
 	if keys, err := su.Keys(ctx); err != nil || !keys.Inherited {
@@ -375,7 +375,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		return nil
 	})
 	cut(false)
-	settled(t, c, su)
+	waitRekeyFinished(t, c, su)
 	stop()
 
 	// After another rekey, the cluster waits for the peer again, but not forever. If that peer
@@ -386,7 +386,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "the wait is over", func() error {
-		if err := c.Node(c.Leader()).RotateInherited(time.Now().Add(-time.Hour)); err != nil {
+		if err := c.Node(c.WaitLeader()).RotateInherited(time.Now().Add(-time.Hour)); err != nil {
 			return err
 		}
 		if !c.Node(2).Health().Sealed {
@@ -395,18 +395,18 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		return nil
 	})
 	cut(false)
-	settled(t, c, su)
+	waitRekeyFinished(t, c, su)
 }
 
 // An operator seals the cluster during a rekey. The rekey then has no effect, however far it
 // had come. Rotations wait for the rekey, and cancelling also ends it.
 func TestSlowRekeyInterrupted(t *testing.T) {
 	t.Parallel()
-	var gates []*gate
-	c := nodetest.New(t, nodetest.Options{Configure: gated(t, 2, &gates)})
+	var gates []*blockingProxy
+	c := nodetest.New(t, nodetest.Options{Configure: withKeeperProxies(t, 2, &gates)})
 	c.Bootstrap()
-	c.Ready()
-	su, slow := c.Client(nodetest.Role("superuser"), 0, 1), c.Client(nodetest.Role("superuser"), 2)
+	c.WaitReady()
+	su, slow := c.Client(nodetest.RolePath("superuser"), 0, 1), c.Client(nodetest.RolePath("superuser"), 2)
 	before, err := su.Keys(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -443,7 +443,7 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 		if err := su.Unseal(ctx, ""); err != nil {
 			t.Fatal(err)
 		}
-		c.Ready()
+		c.WaitReady()
 		nodetest.Eventually(t, "nothing has changed", func() error {
 			keys, err := su.Keys(ctx)
 			if err == nil && (keys.Pending != nil || keys.Inherited || keys.ShareSet.ID != before.ShareSet.ID) {
@@ -455,14 +455,14 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 	if err := slow.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	settled(t, c, su)
+	waitRekeyFinished(t, c, su)
 }
 
 func TestSlowRekeyRefusals(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Keepers: 4})
-	leader := c.Leader()
-	su := c.Client(nodetest.Role("superuser"), leader)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Keepers: 4})
+	leader := c.WaitLeader()
+	su := c.Client(nodetest.RolePath("superuser"), leader)
 	keys, err := su.Keys(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -490,7 +490,7 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	c.StopKeeper(3)
 	refused("a Keeper down", secret.CodeConflict, "keepers_missing", "keeper-4 is unreachable", types.RekeyRequest{})
 	for _, role := range []string{"admin", "operator", "recover", "restore"} {
-		cl := c.Client(nodetest.Role(role))
+		cl := c.Client(nodetest.RolePath(role))
 		if err := cl.Rekey(ctx, types.RekeyRequest{}); secret.CodeOf(err) != secret.CodeDenied {
 			t.Error(role, err)
 		}
@@ -511,7 +511,7 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	refused("a peer is down", secret.CodeConflict, "peer_unreachable", name, three)
 	c.Configure(other, func(cfg *node.Config) { cfg.Keepers = cfg.Keepers[:strings.LastIndex(cfg.Keepers, ",keeper-4")] })
 	c.Start(other)
-	c.Ready()
+	c.WaitReady()
 	nodetest.Eventually(t, "the leader reaches it", func() error {
 		if p := c.Node(leader).Status(ctx).Peers[other]; !p.Reachable {
 			return errors.New(p.Reason)
@@ -525,8 +525,8 @@ func TestSlowRekeyRefusals(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Start(other) // two of three are enough
-	c.Ready()
-	settled(t, c, su)
+	c.WaitReady()
+	waitRekeyFinished(t, c, su)
 
 	// If an operator has sealed the cluster, no peer has keys, and a rekey is refused.
 	if err := su.Seal(ctx, ""); err != nil {
@@ -539,15 +539,15 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	if err := su.Unseal(ctx, ""); err != nil {
 		t.Fatal(err)
 	}
-	c.Ready()
+	c.WaitReady()
 }
 
 // After a recovery from one peer, a rekey moves the keys to the new incarnation. The previous
 // peers then get nothing from the Keepers, even if they had a majority.
 func TestSlowRekeyAfterRecovery(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
 	if _, err := su.Put(ctx, "kept", map[string]string{"v": "1"}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -555,7 +555,7 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	address := ""
 	for _, p := range status.Peers {
 		if p.ID == fmt.Sprintf("nexus-%d", leader+1) {
@@ -571,23 +571,23 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, _, err := node.Recover(ctx, node.Recovery{DataDir: c.DataDir(leader), Address: address, Force: true}); err != nil {
+	if _, _, err := node.Recover(ctx, node.RecoverOptions{DataDir: c.DataDir(leader), Address: address, Force: true}); err != nil {
 		t.Fatal(err)
 	}
 	if info, err := os.Stat(filepath.Join(c.DataDir(leader), "raft", "marker")); err != nil || os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid != owner {
 		t.Errorf("the peer cannot read its files any more: %+v, %v", info, err)
 	}
 	c.Start(leader)
-	c.Ready()
-	alone := c.Client(nodetest.Role("superuser"), leader)
+	c.WaitReady()
+	alone := c.Client(nodetest.RolePath("superuser"), leader)
 	if err := alone.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	settled(t, c, alone)
+	waitRekeyFinished(t, c, alone)
 	// The peer starts with the new shares, for its new incarnation.
 	c.Stop(leader)
 	c.Start(leader)
-	c.Ready()
+	c.WaitReady()
 	if got, _, err := alone.Get(ctx, "kept", 0); err != nil || got["v"] != "1" {
 		t.Fatal(got, err)
 	}
@@ -596,7 +596,7 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 	for _, i := range before {
 		c.Start(i)
 	}
-	old := c.Client(nodetest.Role("superuser"), before...)
+	old := c.Client(nodetest.RolePath("superuser"), before...)
 	nodetest.Eventually(t, "the Keepers refuse the previous peers", func() error {
 		status, err := old.Status(ctx)
 		if err != nil {
@@ -622,13 +622,13 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 // No peer has the new root key any more, and none can get it. The peers still serve with their
 // old keys, however long that takes. A leader must not seal itself, because no other peer could
 // take its place.
-func TestSlowRekeyWithoutAnybodyAhead(t *testing.T) {
+func TestSlowRekeyWhenNoPeerHasNewRootKey(t *testing.T) {
 	t.Parallel()
-	var gates []*gate
-	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { gated(t, i, &gates)(i, cfg) }})
+	var gates []*blockingProxy
+	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { withKeeperProxies(t, i, &gates)(i, cfg) }})
 	c.Bootstrap()
-	c.Ready()
-	su := c.Client(nodetest.Role("superuser"), 0)
+	c.WaitReady()
+	su := c.Client(nodetest.RolePath("superuser"), 0)
 	for _, g := range gates[3:] { // three Keepers for each peer
 		g.close(true)
 	}
@@ -652,5 +652,5 @@ func TestSlowRekeyWithoutAnybodyAhead(t *testing.T) {
 	if err := su.Unseal(ctx, "nexus-1"); err != nil {
 		t.Fatal(err)
 	}
-	settled(t, c, su)
+	waitRekeyFinished(t, c, su)
 }

@@ -15,7 +15,7 @@ import (
 // docs/operations.md.
 const (
 	ExitFailed  = 1  // wrong settings, or the peer cannot continue; the last log line has the reason
-	ExitData    = 65 // the data is damaged, foreign, superseded or of a newer version: a restart does not help (EX_DATAERR)
+	ExitBadData = 65 // the data is damaged, foreign, superseded or of a newer version: a restart does not help (EX_DATAERR)
 	ExitRestart = 75 // the data is intact: restart the peer (EX_TEMPFAIL)
 )
 
@@ -24,35 +24,35 @@ func ExitStatus(err error) int {
 	if err == nil {
 		return 0
 	}
-	for _, again := range []error{cluster.ErrNoProgress, cluster.ErrDiskHangs, audit.ErrNotDurable} {
+	for _, again := range []error{cluster.ErrNoProgress, cluster.ErrDiskHung, audit.ErrNotDurable} {
 		if errors.Is(err, again) {
 			return ExitRestart
 		}
 	}
-	var log *cluster.ErrCorruptLog
-	var contradicted *cluster.ErrContradicted
-	var level *fsm.ErrUnknownLevel
+	var log *cluster.CorruptLogError
+	var contradicted *cluster.CommitConflictError
+	var level *fsm.UnknownLevelError
 	if errors.As(err, &log) || errors.As(err, &contradicted) || errors.As(err, &level) {
-		return ExitData
+		return ExitBadData
 	}
-	for _, data := range []error{cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptMarker, cluster.ErrCorruptSnapshot, cluster.ErrRefusedSnapshot,
-		cluster.ErrLostData, cluster.ErrRecovering, cluster.ErrSuperseded, audit.ErrDamaged, audit.ErrForeign} {
+	for _, data := range []error{cluster.ErrForeignData, cluster.ErrNewerFormat, cluster.ErrCorruptMarker, cluster.ErrCorruptSnapshot, cluster.ErrUnreadableSnapshot,
+		cluster.ErrRaftDataLost, cluster.ErrRecoveryInterrupted, cluster.ErrSuperseded, audit.ErrDamaged, audit.ErrWrongPeer} {
 		if errors.Is(err, data) {
-			return ExitData
+			return ExitBadData
 		}
 	}
 	return ExitFailed
 }
 
-// restartsAfter is the least running time after which a process restarts itself. If it stalls
+// minUptimeForSelfRestart is the least running time after which a process restarts itself. If it stalls
 // earlier, it leaves the restart to the supervisor, which waits between attempts.
-const restartsAfter = time.Minute
+const minUptimeForSelfRestart = time.Minute
 
-// RestartsItself reports whether a program should restart itself after err instead of ending.
+// ShouldSelfRestart reports whether a program should restart itself after err instead of ending.
 // ran is its running time. Only a lack of progress in Raft is a reason, and only after
-// restartsAfter.
-func RestartsItself(err error, ran time.Duration) bool {
-	return errors.Is(err, cluster.ErrNoProgress) && ran >= restartsAfter
+// minUptimeForSelfRestart.
+func ShouldSelfRestart(err error, ran time.Duration) bool {
+	return errors.Is(err, cluster.ErrNoProgress) && ran >= minUptimeForSelfRestart
 }
 
 // Restart replaces this process by a new run of the program, with the same arguments and

@@ -27,16 +27,16 @@ func TestExitStatus(t *testing.T) {
 		{errors.New("wrong flag"), node.ExitFailed, false},
 		{cluster.ErrDirInUse, node.ExitFailed, false},
 		{cluster.ErrNoProgress, node.ExitRestart, true},
-		{cluster.ErrDiskHangs, node.ExitRestart, false}, // the disk would hang again
-		{&cluster.ErrCorruptLog{}, node.ExitData, false},
-		{cluster.ErrCorruptSnapshot, node.ExitData, false},
-		{cluster.ErrRefusedSnapshot, node.ExitData, false},
-		{cluster.ErrForeignData, node.ExitData, false},
-		{cluster.ErrSuperseded, node.ExitData, false},
-		{audit.ErrDamaged, node.ExitData, false},
-		{audit.ErrForeign, node.ExitData, false},
+		{cluster.ErrDiskHung, node.ExitRestart, false}, // the disk would hang again
+		{&cluster.CorruptLogError{}, node.ExitBadData, false},
+		{cluster.ErrCorruptSnapshot, node.ExitBadData, false},
+		{cluster.ErrUnreadableSnapshot, node.ExitBadData, false},
+		{cluster.ErrForeignData, node.ExitBadData, false},
+		{cluster.ErrSuperseded, node.ExitBadData, false},
+		{audit.ErrDamaged, node.ExitBadData, false},
+		{audit.ErrWrongPeer, node.ExitBadData, false},
 		{fmt.Errorf("%w: EIO", audit.ErrNotDurable), node.ExitRestart, false},
-		{&fsm.ErrUnknownLevel{}, node.ExitData, false},
+		{&fsm.UnknownLevelError{}, node.ExitBadData, false},
 	} {
 		err := tc.err
 		if err != nil { // in the form that Run returns
@@ -45,22 +45,22 @@ func TestExitStatus(t *testing.T) {
 		if got := node.ExitStatus(err); got != tc.status {
 			t.Errorf("%v: status %d, want %d", tc.err, got, tc.status)
 		}
-		if got := node.RestartsItself(err, time.Hour); got != tc.restarts {
+		if got := node.ShouldSelfRestart(err, time.Hour); got != tc.restarts {
 			t.Errorf("%v: starts itself again: %v", tc.err, got)
 		}
-		if node.RestartsItself(err, 59*time.Second) {
+		if node.ShouldSelfRestart(err, 59*time.Second) {
 			t.Errorf("%v: starts itself again in the first minute", tc.err)
 		}
 	}
 }
 
-// lifeFile is the variable that makes the test binary act as the program of TestRestart. In its
+// restartMarkerEnv is the variable that makes the test binary act as the program of TestRestart. In its
 // first life, it restarts itself.
-const lifeFile = "NODE_RESTART_LIFE"
+const restartMarkerEnv = "NODE_RESTART_LIFE"
 
 func TestMain(m *testing.M) {
-	if file := os.Getenv(lifeFile); file != "" {
-		if err := live(file); err != nil {
+	if file := os.Getenv(restartMarkerEnv); file != "" {
+		if err := runRestartChild(file); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
 		}
@@ -69,7 +69,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-func live(file string) error {
+func runRestartChild(file string) error {
 	which := file + ".first"
 	if _, err := os.Stat(which); err == nil {
 		which = file + ".second"
@@ -87,7 +87,7 @@ func TestRestart(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "life")
 	cmd := exec.Command(os.Args[0], "an", "argument")
-	cmd.Env = append(os.Environ(), lifeFile+"="+file)
+	cmd.Env = append(os.Environ(), restartMarkerEnv+"="+file)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}

@@ -16,16 +16,16 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// archiving starts a cluster that ships into a directory, at the newest format level.
-func archiving(t *testing.T) (*nodetest.Cluster, *snapshot.Archive, *client.Client) {
+// newArchivingCluster starts a cluster that ships into a directory, at the newest format level.
+func newArchivingCluster(t *testing.T) (*nodetest.Cluster, *snapshot.Archive, *client.Client) {
 	t.Helper()
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
 	}})
-	super := c.Client(nodetest.Role("superuser"))
+	super := c.Client(nodetest.RolePath("superuser"))
 	rotate(t, super, "audit-path") // succeeds once the level has risen
-	return c, archiveOf(t, dir), super
+	return c, openArchive(t, dir), super
 }
 
 // dataHash returns the hash of the secrets and policies at peer i, with every acknowledged write.
@@ -57,14 +57,14 @@ func equalHashes(t *testing.T, c *nodetest.Cluster, peers ...int) (data [32]byte
 // gone. The plan announces all of this.
 func TestRestoreLive(t *testing.T) {
 	t.Parallel()
-	c, a, super := archiving(t)
+	c, a, super := newArchivingCluster(t)
 	for i := range 20 {
 		put(t, super, fmt.Sprintf("a/%d", i), "first")
 	}
-	if _, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a"), Path: prefix("a/"), Permissions: []string{"read"}}); err != nil {
+	if _, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: prefixPattern("a/"), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
-	then := shipped(t, c, a)
+	then := waitShipped(t, c, a)
 	for i := range 10 {
 		put(t, super, fmt.Sprintf("a/%d", i), "second")
 	}
@@ -75,16 +75,16 @@ func TestRestoreLive(t *testing.T) {
 	if _, err := super.DeletePolicy(ctx, "readers"); err != nil {
 		t.Fatal(err)
 	}
-	shipped(t, c, a)
+	waitShipped(t, c, a)
 
 	q := types.RestoreArchiveRequest{Index: then}
 	plan, err := super.RestoreArchive(ctx, q, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := types.RecordChanges{Appear: 1, Vanish: 1, Change: 10}
+	want := types.RecordChanges{Added: 1, Removed: 1, Changed: 10}
 	if plan.Index != then || plan.Secrets != 20 || plan.Policies != 1 || plan.LiveSecrets != 20 || plan.SecretChanges != want ||
-		plan.PolicyChanges != (types.RecordChanges{Appear: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
+		plan.PolicyChanges != (types.RecordChanges{Added: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
 		t.Fatalf("%+v", plan)
 	}
 	if v := get(t, super, "b"); v != "new" {
@@ -92,10 +92,10 @@ func TestRestoreLive(t *testing.T) {
 	}
 	wrong := []byte(plan.Code)
 	wrong[len(wrong)-1] ^= 1
-	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)}, nil); reason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)}, nil); errorReason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
 		t.Fatalf("a wrong code: %v", err)
 	}
-	admin := c.Client(nodetest.Role("admin"))
+	admin := c.Client(nodetest.RolePath("admin"))
 	if _, err := admin.RestoreArchive(ctx, q, nil); secret.CodeOf(err) != secret.CodeDenied {
 		t.Fatalf("an admin: %v", err)
 	}
@@ -113,11 +113,11 @@ func TestRestoreLive(t *testing.T) {
 	if err != nil || done.RestoredAt <= plan.LiveIndex {
 		t.Fatalf("%+v, %v", done, err)
 	}
-	if err := <-watched; secret.CodeOf(err) != secret.CodeForgotten {
+	if err := <-watched; secret.CodeOf(err) != secret.CodeCompacted {
 		t.Errorf("a watch that goes on after a restore: %v", err)
 	}
 	for i := range 3 {
-		cl := c.Client(nodetest.Role("superuser"), i)
+		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for n := range 20 {
 			if v := get(t, cl, fmt.Sprintf("a/%d", n)); v != "first" {
 				t.Errorf("a/%d through peer %d: %s", n, i+1, v)
@@ -150,23 +150,23 @@ func TestRestoreLive(t *testing.T) {
 // A client lost the connection to the peer that does its restore, and asks another peer with
 // the same code. If the first peer has completed the restore, the second one says so. It must
 // not claim that nothing was changed.
-func TestSlowRestoreLiveUnderOneCodeTwice(t *testing.T) {
+func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
+	super := c.Client(nodetest.RolePath("superuser"))
 	rotate(t, super, "audit-path")
 	put(t, super, "a", "first")
-	then := shipped(t, c, archiveOf(t, dir))
+	then := waitShipped(t, c, openArchive(t, dir))
 	put(t, super, "a", "second")
 	plan, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
 	}
 	var first types.RestorePlan
-	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s types.RestoreLine) {
+	second, err := c.Node(1).RestoreLive(ctx, plan.Code, func(s types.RestoreEvent) {
 		if first.RestoredAt == 0 && s.Step == "reading" {
-			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(types.RestoreLine) {}); err != nil {
+			if first, err = c.Node(0).RestoreLive(ctx, plan.Code, func(types.RestoreEvent) {}); err != nil {
 				t.Error(err)
 			}
 		}
@@ -184,18 +184,18 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	server.Bucket(t, "plan")
-	archive, err := backup.Open(ctx, server.URL("plan"), t.TempDir())
+	archive, err := backup.OpenArchive(ctx, server.URL("plan"), t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
 	proxies := []*s3server.Proxy{server.Proxy(t, 1), server.Proxy(t, 1), server.Proxy(t, 1)}
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive = proxies[i].URL("plan") }})
-	shipped(t, c, archive)
-	follower := (c.Leader() + 1) % 3
-	super := c.Client(nodetest.Role("superuser"), follower)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive = proxies[i].URL("plan") }})
+	waitShipped(t, c, archive)
+	follower := (c.WaitLeader() + 1) % 3
+	super := c.Client(nodetest.RolePath("superuser"), follower)
 
 	nodetest.Eventually(t, "the peer has listed its audit files, so the next list is the restore's", func() error {
-		if a := c.Node(follower).Status(ctx).Peers[follower].Archive; a == nil || a.Audit == nil || a.Audit.Since.IsZero() {
+		if a := c.Node(follower).Status(ctx).Peers[follower].Archive; a == nil || a.Audit == nil || a.Audit.LastSuccess.IsZero() {
 			return fmt.Errorf("%+v", a)
 		}
 		return nil
@@ -203,7 +203,7 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 	listing := make(chan struct{})
 	held, release := context.WithCancel(ctx)
 	defer release()
-	proxies[follower].Do(s3server.Rule{Method: "LIST", Times: 1, Before: func() { close(listing); <-held.Done() }})
+	proxies[follower].SetRules(s3server.Rule{Method: "LIST", Times: 1, Before: func() { close(listing); <-held.Done() }})
 	planned := make(chan error, 1)
 	go func() {
 		_, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
@@ -216,7 +216,7 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 	}
 	rotate(t, super, "archive")
 	put(t, super, "a", "x")
-	shipped(t, c, archive)
+	waitShipped(t, c, archive)
 	release()
 	if err := <-planned; err != nil {
 		t.Error(err)
@@ -226,15 +226,15 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 // A restore would seal a peer that lacks the new root key. So it is refused while that peer serves.
 func TestSlowRestoreAfterAnUnfinishedRekey(t *testing.T) {
 	t.Parallel()
-	var gates []*gate
-	dir, gating := t.TempDir(), gated(t, 2, &gates)
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
+	var gates []*blockingProxy
+	dir, gating := t.TempDir(), withKeeperProxies(t, 2, &gates)
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		gating(i, cfg)
 		cfg.Archive = "file://" + dir
 	}})
-	super := c.Client(nodetest.Role("superuser"), 0)
+	super := c.Client(nodetest.RolePath("superuser"), 0)
 	put(t, super, "a", "first")
-	shipped(t, c, archiveOf(t, dir))
+	waitShipped(t, c, openArchive(t, dir))
 	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -247,10 +247,10 @@ func TestSlowRestoreAfterAnUnfinishedRekey(t *testing.T) {
 		t.Fatal(err)
 	}
 	confirm := types.RestoreArchiveRequest{Confirm: plan.Code}
-	if _, err := super.RestoreArchive(ctx, confirm, nil); reason(err) != "rekey_unfinished" {
+	if _, err := super.RestoreArchive(ctx, confirm, nil); errorReason(err) != "rekey_unfinished" {
 		t.Fatal(err)
 	}
-	if v := get(t, c.Client(nodetest.Role("superuser"), 2), "a"); v != "second" {
+	if v := get(t, c.Client(nodetest.RolePath("superuser"), 2), "a"); v != "second" {
 		t.Fatal(v)
 	}
 	if err := super.Seal(ctx, "nexus-3"); err != nil {

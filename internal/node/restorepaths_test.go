@@ -19,7 +19,7 @@ import (
 func TestRestoreSelectedSecrets(t *testing.T) {
 	t.Parallel()
 	c := archivingPeer(t, t.TempDir())
-	super := c.Client(nodetest.Role("superuser"))
+	super := c.Client(nodetest.RolePath("superuser"))
 	must := func(_ any, err error) {
 		t.Helper()
 		if err != nil {
@@ -31,8 +31,8 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 	put(t, super, "a/revoked", "leaked")
 	must(super.Delete(ctx, "a/revoked"))
-	must(super.PutPolicy(ctx, types.Policy{Name: "revoked", Path: prefix("a/"), Permissions: []string{"read"},
-		SPIFFEID: exact("spiffe://" + nodetest.Domain + "/workload/a")}))
+	must(super.PutPolicy(ctx, types.Policy{Name: "revoked", Path: prefixPattern("a/"), Permissions: []string{"read"},
+		SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a")}))
 	then := saveIndex(t, super)
 	for _, path := range []string{"a/purged", "a/purged-too", "a/revoked"} {
 		must(super.Purge(ctx, path))
@@ -46,26 +46,26 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 
 	all, err := restore(nil, "")
-	want := types.RecordNames{Appear: []string{"a/purged", "a/purged-too", "a/revoked"}, Vanish: []string{"a/new"},
-		Change: []string{"a/changed", "b/changed"}}
+	want := types.RecordNames{Added: []string{"a/purged", "a/purged-too", "a/revoked"}, Removed: []string{"a/new"},
+		Changed: []string{"a/changed", "b/changed"}}
 	if err != nil || !reflect.DeepEqual(all.SecretNames, want) ||
-		!reflect.DeepEqual(all.PolicyNames, types.RecordNames{Appear: []string{"revoked"}}) {
+		!reflect.DeepEqual(all.PolicyNames, types.RecordNames{Added: []string{"revoked"}}) {
 		t.Fatalf("%+v, %v", all, err)
 	}
 
 	one, below := &types.Selection{Path: "a/purged"}, &types.Selection{Prefix: "a/"}
 	plan, err := restore(one, "")
-	if err != nil || !reflect.DeepEqual(plan.SecretNames, types.RecordNames{Appear: []string{"a/purged"}}) {
+	if err != nil || !reflect.DeepEqual(plan.SecretNames, types.RecordNames{Added: []string{"a/purged"}}) {
 		t.Fatalf("%+v, %v", plan, err)
 	}
 	for _, other := range []*types.Selection{nil, below} {
-		if _, err := restore(other, plan.Code); reason(err) != "plan_outdated" {
+		if _, err := restore(other, plan.Code); errorReason(err) != "plan_outdated" {
 			t.Fatalf("the code for one secret confirmed %+v: %v", other, err)
 		}
 	}
 	must(restore(one, plan.Code))
 	plan, err = restore(below, "")
-	want = types.RecordNames{Appear: []string{"a/purged-too"}, Change: []string{"a/changed"}}
+	want = types.RecordNames{Added: []string{"a/purged-too"}, Changed: []string{"a/changed"}}
 	if err != nil || !reflect.DeepEqual(plan.SecretNames, want) || plan.Unchanged != 2 || plan.Deleted != 1 {
 		t.Fatalf("%+v, %v", plan, err)
 	}
@@ -76,7 +76,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		"a deletion":                     func() { must(super.Delete(ctx, "a/purged")) },
 	} {
 		change()
-		if _, err := restore(below, plan.Code); reason(err) != "plan_outdated" {
+		if _, err := restore(below, plan.Code); errorReason(err) != "plan_outdated" {
 			t.Fatalf("confirmed after %s: %v", what, err)
 		}
 		if plan, err = restore(below, ""); err != nil {
@@ -85,7 +85,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 	put(t, super, "b/changed", "new") // not selected
 	must(restore(below, plan.Code))
-	if _, err := restore(below, plan.Code); reason(err) != "plan_outdated" {
+	if _, err := restore(below, plan.Code); errorReason(err) != "plan_outdated" {
 		t.Errorf("the same code again: %v", err)
 	}
 	if again, err := restore(below, ""); err != nil || again.Unchanged != 4 {
@@ -112,7 +112,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		}
 	}
 	q := types.RestoreArchiveRequest{Index: then, Only: one}
-	if _, err := c.Client(nodetest.Role("admin")).RestoreArchive(ctx, q, nil); secret.CodeOf(err) != secret.CodeDenied {
+	if _, err := c.Client(nodetest.RolePath("admin")).RestoreArchive(ctx, q, nil); secret.CodeOf(err) != secret.CodeDenied {
 		t.Errorf("an admin: %v", err)
 	}
 }
@@ -122,11 +122,11 @@ func TestRekeySaysWhatOpensTheArchive(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "archive")
 	c := archivingPeer(t, dir)
-	super := c.Client(nodetest.Role("superuser"))
+	super := c.Client(nodetest.RolePath("superuser"))
 	saveIndex(t, super)
 	// On a slow machine the command may stop waiting. It must never claim too much.
 	if out := spikectl(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares") {
-		_, err := backup.Verify(ctx, backup.Reading{Archive: archiveOf(t, dir), Shares: recovered(t, c)})
+		_, err := backup.Verify(ctx, backup.ReadOptions{Archive: openArchive(t, dir), Shares: exportRecoveryShares(t, c)})
 		if err != nil || !strings.Contains(out, "the new shares open it") {
 			t.Errorf("%v: %s", err, out)
 		}
@@ -136,7 +136,7 @@ func TestRekeySaysWhatOpensTheArchive(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Start(0)
-	c.Ready()
+	c.WaitReady()
 	if out := spikectl(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares open it") {
 		t.Error(out)
 	}

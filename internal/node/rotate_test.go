@@ -22,8 +22,8 @@ func rotate(t *testing.T, cl *client.Client, purposes ...string) {
 	nodetest.Eventually(t, "a rotation", func() error { return cl.RotateKeys(ctx, purposes...) })
 }
 
-// keysOf returns the statuses of the keys for a purpose, newest first.
-func keysOf(t *testing.T, cl *client.Client, purpose string) (list []string, answer types.KeysAnswer) {
+// keyEpochs returns the statuses of the keys for a purpose, newest first.
+func keyEpochs(t *testing.T, cl *client.Client, purpose string) (list []string, answer types.KeysResponse) {
 	t.Helper()
 	answer, err := cl.Keys(ctx)
 	if err != nil {
@@ -37,11 +37,11 @@ func keysOf(t *testing.T, cl *client.Client, purpose string) (list []string, ans
 	return list, answer
 }
 
-// archived waits until no record is under a retired key and that key is archived.
-func archived(t *testing.T, cl *client.Client, rotations int) {
+// waitKeysArchived waits until no record is under a retired key and that key is archived.
+func waitKeysArchived(t *testing.T, cl *client.Client, rotations int) {
 	t.Helper()
 	nodetest.Eventually(t, "retired keys are archived", func() error {
-		list, answer := keysOf(t, cl, "data")
+		list, answer := keyEpochs(t, cl, "data")
 		want := "current" + strings.Repeat(" archived", rotations)
 		if got := strings.Join(list, " "); got != want || answer.Stale != 0 {
 			return fmt.Errorf("%s, %d of %d stale", got, answer.Stale, answer.Records)
@@ -52,10 +52,10 @@ func archived(t *testing.T, cl *client.Client, rotations int) {
 
 // Rotations under load, each followed by the loss of the leader during the re-encryption. No
 // request fails and no record is damaged. In the end, all records are under the newest key.
-func TestLongInvariant10RotationUnderLoad(t *testing.T) {
+func TestLongRotationUnderLoad(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
 	const records = 300
 	var fill sync.WaitGroup
 	for w := range 8 {
@@ -87,7 +87,7 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := su.Wire(ctx, types.WireEncrypt, "", map[string][]byte{"plaintext": []byte("outside")}, &outside); err != nil {
+	if err := su.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": []byte("outside")}, &outside); err != nil {
 		t.Fatal(err)
 	}
 
@@ -95,8 +95,8 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 	var done atomic.Int64
 	var load sync.WaitGroup
 	for w := range 3 {
-		writer := c.Client(nodetest.Role("superuser"), w, (w+1)%3, (w+2)%3)
-		reader := c.Client(nodetest.Role("superuser"), (w+1)%3, (w+2)%3, w)
+		writer := c.Client(nodetest.RolePath("superuser"), w, (w+1)%3, (w+2)%3)
+		reader := c.Client(nodetest.RolePath("superuser"), (w+1)%3, (w+2)%3, w)
 		load.Go(func() {
 			path := fmt.Sprintf("load/%d", w)
 			for n := 0; ; n++ {
@@ -135,15 +135,15 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 		}
 	}
 	lag := func(i int) {
-		c.Node(i).KeysLag(func() { t.Errorf("peer %d showed an entry before it used the key of that time", i+1) })
+		c.Node(i).OnKeyringLag(func() { t.Errorf("peer %d showed an entry before it used the key of that time", i+1) })
 	}
 	for i := range 3 {
 		lag(i)
 	}
 	const rotations = 3
 	for r := range rotations {
-		rotate(t, c.Client(nodetest.Role("superuser"), r%3)) // through each peer, leader or not
-		leader := c.Leader()
+		rotate(t, c.Client(nodetest.RolePath("superuser"), r%3)) // through each peer, leader or not
+		leader := c.WaitLeader()
 		unharmed(leader)
 		c.Stop(leader)
 		before := done.Load()
@@ -155,18 +155,18 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 		})
 		c.Start(leader)
 		lag(leader)
-		c.Ready()
+		c.WaitReady()
 	}
-	archived(t, su, rotations)
+	waitKeysArchived(t, su, rotations)
 	close(stop)
 	load.Wait()
 	for i := range 3 {
 		unharmed(i)
 	}
-	if list, _ := keysOf(t, su, "cipher"); strings.Join(list, " ") != "current retired retired retired" {
+	if list, _ := keyEpochs(t, su, "cipher"); strings.Join(list, " ") != "current retired retired retired" {
 		t.Error("cipher keys: ", list)
 	}
-	if list, _ := keysOf(t, su, "path"); len(list) != 1 {
+	if list, _ := keyEpochs(t, su, "path"); len(list) != 1 {
 		t.Error("path keys: ", list)
 	}
 
@@ -177,9 +177,9 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.Ready()
+	c.WaitReady()
 	for i := range 3 {
-		cl := c.Client(nodetest.Role("superuser"), i)
+		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for k := range records {
 			path := fmt.Sprintf("kept/%d", k)
 			if got, answer, err := cl.Get(ctx, path, 0); err != nil || got["v"] != fmt.Sprint(k, ".", k%3) && k != 2 || int(answer.Version) != 1+k%3 && k != 2 {
@@ -192,7 +192,7 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 		var inside struct {
 			Plaintext []byte `json:"plaintext"`
 		}
-		if err := cl.Wire(ctx, types.WireDecrypt, "", map[string]any{"version": 1, "nonce": outside.Nonce, "ciphertext": outside.Ciphertext}, &inside); err != nil || string(inside.Plaintext) != "outside" {
+		if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{"version": 1, "nonce": outside.Nonce, "ciphertext": outside.Ciphertext}, &inside); err != nil || string(inside.Plaintext) != "outside" {
 			t.Fatal("an old output of the cipher: ", err)
 		}
 		unharmed(i)
@@ -203,21 +203,21 @@ func TestLongInvariant10RotationUnderLoad(t *testing.T) {
 // return.
 func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 1 << 20 }})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 1 << 20 }})
+	su := c.Client(nodetest.RolePath("superuser"))
 	if _, err := su.Put(ctx, "a", map[string]string{"v": "1"}, nil); err != nil {
 		t.Fatal(err)
 	}
-	away := (c.Leader() + 1) % 3
+	away := (c.WaitLeader() + 1) % 3
 	c.Stop(away)
 	rotate(t, su, "data")
-	archived(t, su, 1)
+	waitKeysArchived(t, su, 1)
 	if _, err := su.Put(ctx, "b", map[string]string{"v": "2"}, nil); err != nil {
 		t.Fatal(err)
 	}
 	c.Start(away)
-	c.Ready()
-	back := c.Client(nodetest.Role("superuser"), away)
+	c.WaitReady()
+	back := c.Client(nodetest.RolePath("superuser"), away)
 	for path, want := range map[string]string{"a": "1", "b": "2"} {
 		if got, _, err := back.Get(ctx, path, 0); err != nil || got["v"] != want {
 			t.Fatal(path, got, err)
@@ -230,15 +230,15 @@ func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 
 func TestSlowRotationRefusals(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
 	for _, purpose := range []string{"path", "token-mac", "nonsense", strings.Repeat("x", 100)} {
 		if err := su.RotateKeys(ctx, purpose); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%.20s: %v", purpose, err)
 		}
 	}
 	for _, role := range []string{"admin", "operator", "recover"} {
-		if err := c.Client(nodetest.Role(role)).RotateKeys(ctx); secret.CodeOf(err) != secret.CodeDenied {
+		if err := c.Client(nodetest.RolePath(role)).RotateKeys(ctx); secret.CodeOf(err) != secret.CodeDenied {
 			t.Error(role, err)
 		}
 	}
@@ -250,34 +250,34 @@ func TestSlowRotationRefusals(t *testing.T) {
 // The leader rotates keys that are too old automatically, and records it.
 func TestRotationByAge(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.KeyMaxAge = time.Hour }})
-	su := c.Client(nodetest.Role("superuser"))
-	list, _ := keysOf(t, su, "data")
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.KeyMaxAge = time.Hour }})
+	su := c.Client(nodetest.RolePath("superuser"))
+	list, _ := keyEpochs(t, su, "data")
 	if len(list) != 1 {
 		t.Fatal("new keys were rotated")
 	}
-	node := c.Node(c.Leader())
+	node := c.Node(c.WaitLeader())
 	nodetest.Eventually(t, "a rotation", func() error { // succeeds once the level has risen
 		if err := node.RotateByAge(time.Now()); err != nil { // no key is too old
 			return err
 		}
 		return node.RotateByAge(time.Now().Add(2 * time.Hour))
 	})
-	archived(t, su, 1)
+	waitKeysArchived(t, su, 1)
 }
 
 // Custom metadata is under the data key, and moves to the new one.
 func TestRotationCoversCustomMetadata(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	su := c.Client(nodetest.RolePath("superuser"))
 	request := types.MetadataRequest{Path: "a", Custom: map[string]*string{"owner": new("team")}}
 	if _, err := su.PutMetadata(ctx, request); err != nil {
 		t.Fatal(err)
 	}
 	rotate(t, su, "data")
-	archived(t, su, 1)
-	if _, keys := keysOf(t, su, "data"); keys.Records != 1 {
+	waitKeysArchived(t, su, 1)
+	if _, keys := keyEpochs(t, su, "data"); keys.Records != 1 {
 		t.Errorf("%d records are under the data key, want 1", keys.Records)
 	}
 	if m, err := su.Metadata(ctx, "a"); err != nil || m.Custom["owner"] != "team" {

@@ -13,8 +13,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// refusedSealed checks that the single peer of cl serves no request that needs keys.
-func refusedSealed(t *testing.T, cl *client.Client) {
+// wantSealedError checks that the single peer of cl serves no request that needs keys.
+func wantSealedError(t *testing.T, cl *client.Client) {
 	t.Helper()
 	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 	defer cancel()
@@ -33,24 +33,24 @@ func refusedSealed(t *testing.T, cl *client.Client) {
 // their shares. Only an operator can unseal it.
 func TestSealOutlastsRestarts(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	super := c.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a/b", "x")
 	var each []*client.Client
 	for i := range 3 {
-		each = append(each, c.Client(nodetest.Role("superuser"), i))
+		each = append(each, c.Client(nodetest.RolePath("superuser"), i))
 	}
-	if err := c.Client(nodetest.Role("admin")).Seal(ctx, ""); secret.CodeOf(err) != secret.CodeDenied {
+	if err := c.Client(nodetest.RolePath("admin")).Seal(ctx, ""); secret.CodeOf(err) != secret.CodeDenied {
 		t.Fatal("an admin sealed the cluster:", err)
 	}
-	follower := (c.Leader() + 1) % 3
+	follower := (c.WaitLeader() + 1) % 3
 	for range 2 { // the second time, it is already sealed
 		if err := each[follower].Seal(ctx, ""); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for i := range 3 {
-		refusedSealed(t, each[i])
+		wantSealedError(t, each[i])
 		c.Stop(i)
 		c.Start(i)
 		nodetest.Eventually(t, "the peer knows that the cluster is sealed", func() error {
@@ -61,16 +61,16 @@ func TestSealOutlastsRestarts(t *testing.T) {
 			}
 			return errors.New("it does not say so")
 		})
-		refusedSealed(t, each[i])
+		wantSealedError(t, each[i])
 	}
-	share := types.RestoreRequest{Index: 1, Share: make([]byte, 32)}
-	if _, err := c.Client(nodetest.Role("restore")).Restore(ctx, share); reason(err) != "operator_sealed" {
+	share := types.SubmitShareRequest{Index: 1, Share: make([]byte, 32)}
+	if _, err := c.Client(nodetest.RolePath("restore")).Restore(ctx, share); errorReason(err) != "operator_sealed" {
 		t.Error("a recovery share at a sealed cluster:", err)
 	}
 	if err := super.Unseal(ctx, ""); err != nil {
 		t.Fatal(err)
 	}
-	c.Ready()
+	c.WaitReady()
 	for _, cl := range each {
 		if v := get(t, cl, "a/b"); v != "x" {
 			t.Errorf("read %q", v)
@@ -82,21 +82,21 @@ func TestSealOutlastsRestarts(t *testing.T) {
 // its own restarts and after an unsealing of the cluster.
 func TestSealOfOnePeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	super := c.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a/b", "x")
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	id := c.Node(leader).Health().Peer
-	alone := c.Client(nodetest.Role("superuser"), leader)
+	alone := c.Client(nodetest.RolePath("superuser"), leader)
 	if err := super.Seal(ctx, "nobody"); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Fatal("sealed a peer that is not there:", err)
 	}
 	if err := super.Seal(ctx, id); err != nil {
 		t.Fatal(err)
 	}
-	refusedSealed(t, alone)
+	wantSealedError(t, alone)
 	nodetest.Eventually(t, "another peer leads", func() error {
-		if c.Leader() == leader {
+		if c.WaitLeader() == leader {
 			return errors.New("a peer without keys leads on")
 		}
 		return nil
@@ -107,7 +107,7 @@ func TestSealOfOnePeer(t *testing.T) {
 			others = append(others, i)
 		}
 	}
-	rest := c.Client(nodetest.Role("superuser"), others...)
+	rest := c.Client(nodetest.RolePath("superuser"), others...)
 	put(t, rest, "a/c", "y")
 
 	c.Stop(leader)
@@ -123,21 +123,21 @@ func TestSealOfOnePeer(t *testing.T) {
 		}
 		return errors.New("it does not say so")
 	})
-	refusedSealed(t, alone)
+	wantSealedError(t, alone)
 	if err := rest.Unseal(ctx, id); err != nil {
 		t.Fatal(err)
 	}
-	c.Ready()
+	c.WaitReady()
 	if v := get(t, alone, "a/c"); v != "y" {
 		t.Errorf("read %q", v)
 	}
 }
 
 // A peer is repeatedly sealed while it unseals. It never ends up with keys.
-func TestSealOfOnePeerMeetsItsUnsealing(t *testing.T) {
+func TestPeerSealRacesWithUnseal(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
+	super := c.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a/b", "x")
 	id := c.Node(0).Health().Peer
 	for range 30 {
@@ -151,17 +151,17 @@ func TestSealOfOnePeerMeetsItsUnsealing(t *testing.T) {
 			t.Fatal("the peer has keys after its seal was acknowledged")
 		}
 	}
-	refusedSealed(t, super)
+	wantSealedError(t, super)
 	if err := super.Unseal(ctx, id); err != nil {
 		t.Fatal(err)
 	}
-	c.Ready()
+	c.WaitReady()
 	if v := get(t, super, "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
 }
 
-func reason(err error) string {
+func errorReason(err error) string {
 	var e *secret.Error
 	if errors.As(err, &e) {
 		return e.Reason
@@ -172,14 +172,14 @@ func reason(err error) string {
 // Keys in flight to a peer when it was sealed individually do not stay in its memory.
 func TestSealOfOnePeerDropsLateKeys(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	super := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	super := c.Client(nodetest.RolePath("superuser"))
 	if err := super.Seal(ctx, "nexus-3"); err != nil {
 		t.Fatal(err)
 	}
 	n := c.Node(2)
-	nodetest.Eventually(t, "keys come", func() error { return n.LateKeys(ctx) }) // the peer may drop them at the same time
-	n.Poke()
+	nodetest.Eventually(t, "keys come", func() error { return n.UnsealFromKeepers(ctx) }) // the peer may drop them at the same time
+	n.TriggerUnseal()
 	nodetest.Eventually(t, "the keys are gone", func() error {
 		if n.HasKeys() {
 			return errors.New("they are here")

@@ -85,7 +85,7 @@ var Settings = []Setting{
 // Flags returns the settings as command-line flags, and the flag "config" for the file.
 func Flags() []cli.Flag {
 	flags := []cli.Flag{&cli.StringFlag{Name: "config", EnvVars: []string{"SPIKE_NEXUS_CONFIG"}, Usage: "YAML `FILE` with settings"}}
-	defaults := Default()
+	defaults := DefaultConfig()
 	for _, s := range Settings {
 		value := format(s.field(&defaults))
 		if s.boolean() {
@@ -118,7 +118,7 @@ func (s Setting) Example() string {
 	if e := examples[s.Flag]; e != "" {
 		return e
 	}
-	defaults := Default()
+	defaults := DefaultConfig()
 	return format(s.field(&defaults))
 }
 
@@ -126,7 +126,7 @@ func (s Setting) wrong(value string, why error) error {
 	if s.Flag == "archive" && value != "" {
 		value = "…" // people write credentials into addresses
 	}
-	return settings.Wrong(s.Flag, strings.Join(s.Env, ", "), value, s.Example(), why)
+	return settings.InvalidFlag(s.Flag, strings.Join(s.Env, ", "), value, s.Example(), why)
 }
 
 // wrong returns an error about the value that a setting has.
@@ -142,7 +142,7 @@ func (c *Config) wrong(flag, why string, args ...any) error {
 // FromCLI reads the configuration: first the defaults, then the file, then environment
 // variables and flags.
 func FromCLI(c *cli.Context) (Config, error) {
-	config := Default()
+	config := DefaultConfig()
 	if file := c.String("config"); file != "" {
 		b, err := os.ReadFile(file)
 		if err != nil {

@@ -13,12 +13,12 @@ import (
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
-// enough are the settings that every peer needs.
-var enough = []string{"--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1", "--advertise", "127.0.0.1:1"}
+// minimalArgs are the settings that every peer needs.
+var minimalArgs = []string{"--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1", "--advertise", "127.0.0.1:1"}
 
 func parse(t *testing.T, arguments ...string) (node.Config, error) {
 	t.Helper()
-	return node.ParseArguments(t.Context(), append(append([]string{}, enough...), arguments...))
+	return node.ParseArguments(t.Context(), append(append([]string{}, minimalArgs...), arguments...))
 }
 
 // An error about a setting names it, its value and the reason, and its example is accepted.
@@ -107,20 +107,20 @@ func TestEverySettingHasAnExample(t *testing.T) { // not parallel: the cli packa
 			t.Errorf("--%s has none", s.Flag)
 		}
 	}
-	if err := node.App(io.Discard).RunContext(t.Context(), []string{"nexus", "now"}); err == nil || !strings.Contains(err.Error(), `"now"`) {
+	if err := node.NewApp(io.Discard).RunContext(t.Context(), []string{"nexus", "now"}); err == nil || !strings.Contains(err.Error(), `"now"`) {
 		t.Errorf("an argument that is no setting: %v", err)
 	}
 }
 
 // A machine's clock is compared with those of the Keepers.
-func TestExamineClock(t *testing.T) {
+func TestDiagnoseClock(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{})
 	for shift, want := range map[time.Duration]string{0: "", -time.Minute: "behind that of the Keeper", time.Minute: "ahead of that of the Keeper"} {
 		c.Configure(0, func(cfg *node.Config) {
 			cfg.Now = func() time.Time { return time.Now().Add(shift) }
 			said := ""
-			for _, f := range node.Examine(t.Context(), *cfg) {
+			for _, f := range node.Diagnose(t.Context(), *cfg) {
 				if f.Check == "clock" && strings.Contains(f.Detail, "Keeper") {
 					said += f.Detail
 				}
@@ -137,8 +137,8 @@ func TestMistypedVariable(t *testing.T) {
 	t.Setenv("SPIKE_NEXUS_ARCHVE", "file:///archive")
 	t.Setenv("SPIKE_NEXUS_PORT", "tcp://10.0.0.1:8553") // Kubernetes sets this for a Service
 	ctx, cancel := context.WithCancel(t.Context())
-	log := &cancelling{cancel: cancel}
-	err := node.App(log).RunContext(ctx, append([]string{"nexus", "--data-dir", t.TempDir(), "--endpoint-socket", "unix:///no/such.sock"}, enough...))
+	log := &cancelOnWrite{cancel: cancel}
+	err := node.NewApp(log).RunContext(ctx, append([]string{"nexus", "--data-dir", t.TempDir(), "--endpoint-socket", "unix:///no/such.sock"}, minimalArgs...))
 	if err != nil || !strings.Contains(log.String(), `"variable":"SPIKE_NEXUS_ARCHVE","setting":"SPIKE_NEXUS_ARCHIVE"`) || strings.Contains(log.String(), "PORT") {
 		t.Errorf("%v\n%s", err, log.String())
 	}

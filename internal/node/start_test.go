@@ -9,13 +9,13 @@ import (
 	"github.com/spike-ha/spike-ha/internal/node"
 )
 
-// cancelling calls cancel at each line of a log.
-type cancelling struct {
+// cancelOnWrite calls cancel at each line of a log.
+type cancelOnWrite struct {
 	strings.Builder
 	cancel context.CancelFunc
 }
 
-func (c *cancelling) Write(line []byte) (int, error) {
+func (c *cancelOnWrite) Write(line []byte) (int, error) {
 	c.cancel()
 	return c.Builder.Write(line)
 }
@@ -24,8 +24,8 @@ func (c *cancelling) Write(line []byte) (int, error) {
 // that from a failure by the exit status.
 func TestStoppedWhileItStarts(t *testing.T) { // not parallel: the cli package writes a variable of its own
 	ctx, cancel := context.WithCancel(t.Context())
-	log := &cancelling{cancel: cancel}
-	err := node.App(log).RunContext(ctx, []string{"nexus", "--id", "a", "--data-dir", t.TempDir(), "--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1",
+	log := &cancelOnWrite{cancel: cancel}
+	err := node.NewApp(log).RunContext(ctx, []string{"nexus", "--id", "a", "--data-dir", t.TempDir(), "--peers", "a=127.0.0.1:1", "--keepers", "k=https://127.0.0.1:1",
 		"--endpoint-socket", "unix://" + filepath.Join(t.TempDir(), "no-agent.sock"), "--svid-timeout", "1h"})
 	if err != nil || !strings.Contains(log.String(), "no SVID yet") {
 		t.Errorf("%v\n%s", err, log.String())

@@ -22,23 +22,23 @@ import (
 )
 
 const (
-	callStatus = "node.status"
-	// alarmMemory means that the system may swap out the memory that holds keys.
-	alarmMemory = "memory-not-locked"
-	// alarmAuthority means that any program on this machine may get any identity.
-	alarmAuthority = "development-authority"
-	// alarmIdentity means that clients and peers refuse this peer, or will soon.
-	alarmIdentity = "identity-lost"
+	rpcStatus = "node.status"
+	// alarmMemoryNotLocked means that the system may swap out the memory that holds keys.
+	alarmMemoryNotLocked = "memory-not-locked"
+	// alarmDevelopmentAuthority means that any program on this machine may get any identity.
+	alarmDevelopmentAuthority = "development-authority"
+	// alarmIdentityLost means that clients and peers refuse this peer, or will soon.
+	alarmIdentityLost = "identity-lost"
 )
 
 // Health returns the state of this peer, from memory.
 func (n *Node) Health() types.Health {
 	status := n.cluster.Status()
 	view := n.replica.View()
-	removed := status.State == cluster.Removed
-	draining, _ := n.Draining()
-	return types.Health{Peer: n.cfg.ID, Removed: removed, Draining: draining, Formed: status.Formed, Current: n.replica.Current(), Initialised: view.Seal().Committed != nil,
-		Sealed: n.store.Sealed() || removed, Leader: status.State == cluster.Leads, LeaderKnown: status.Leader != "", Version: version.Release}
+	removed := status.State == cluster.StateRemoved
+	draining, _ := n.DrainState()
+	return types.Health{Peer: n.cfg.ID, Removed: removed, Draining: draining, Formed: status.Formed, Synced: n.replica.HasSynced(), Initialized: view.Seal().Committed != nil,
+		Sealed: n.store.Sealed() || removed, Leader: status.State == cluster.StateLeader, LeaderKnown: status.Leader != "", Version: version.Release}
 }
 
 // Status returns the status of all peers and Keepers. A peer that does not answer within a
@@ -58,39 +58,39 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	view := n.replica.View()
 	st := replica.SealState(view)
 	size, limit := view.Size()
-	out := types.Status{AskedPeer: n.cfg.ID, Outdated: outdated != nil, Incarnation: status.Incarnation, Leader: status.Leader, Term: status.Term, Level: view.Level(),
-		Initialised: st.Committed != nil, Sealed: st.Sealed, Secrets: view.SecretCount(), Policies: view.PolicyCount(),
-		StateBytes: size, StateLimit: limit, Quotas: len(view.Quotas()), FullestQuota: view.FullestQuota(), Keepers: []types.KeeperStatus{}}
+	out := types.Status{RespondingPeer: n.cfg.ID, Stale: outdated != nil, Incarnation: status.Incarnation, Leader: status.Leader, Term: status.Term, FormatLevel: view.Level(),
+		Initialized: st.Committed != nil, Sealed: st.Sealed, Secrets: view.SecretCount(), Policies: view.PolicyCount(),
+		StateBytes: size, StateLimit: limit, Quotas: len(view.Quotas()), FullestQuota: view.MaxQuotaUsage(), Keepers: []types.KeeperStatus{}}
 	if status.Formed {
 		out.ClusterID = hex.EncodeToString(status.ClusterID[:])
 	}
 	if st.Committed != nil {
 		out.Shares, out.Threshold = st.Committed.Shares, st.Committed.Threshold
 	}
-	var wait sync.WaitGroup
-	wait.Go(func() { out.Peers = n.askPeers(status.Members) })
-	wait.Go(func() { out.Keepers, out.Alarms = n.custody.KeeperStatus(asked) })
+	var wg sync.WaitGroup
+	wg.Go(func() { out.Peers = n.fetchPeerStatuses(status.Members) })
+	wg.Go(func() { out.Keepers, out.Alarms = n.keyManager.KeeperStatus(asked) })
 	var lost []types.Alarm
 	if st.Committed == nil && (status.Formed || !n.cfg.RestoreLatest) { // otherwise it restores the archive
-		wait.Go(func() { lost = n.backup.OthersAlarm() })
+		wg.Go(func() { lost = n.backup.ForeignClusterAlarms() })
 	}
-	wait.Wait()
+	wg.Wait()
 	out.Alarms = append(out.Alarms, lost...)
-	backup.ShowDrills(view, &out)
+	backup.AddDrillStatus(view, &out)
 	out.Alarms = append(out.Alarms, keymanager.RecoveryAlarm(st)...)
 	for i := range out.Peers {
 		if a, ok := view.Anchor(out.Peers[i].ID); ok {
 			out.Peers[i].AuditAnchor = audit.Anchor{Count: a.Count, Head: [32]byte(a.Head)}.String()
 		}
 	}
-	behind(out)
+	correctPeerLag(out)
 	sort.Slice(out.Peers, func(i, j int) bool { return out.Peers[i].ID < out.Peers[j].ID })
 	// A sealed peer votes and stores, but at least one unsealed peer must serve.
 	voters, alive, serving := 0, 0, 0
 	for _, p := range out.Peers {
 		if p.Voter {
 			voters++
-			if p.Reachable && p.State != string(cluster.Forming) && p.State != string(cluster.Stopped) && p.State != string(cluster.Removed) {
+			if p.Reachable && p.State != string(cluster.StateForming) && p.State != string(cluster.StateStopped) && p.State != string(cluster.StateRemoved) {
 				alive++
 				if !p.Sealed && !p.AuditFailed {
 					serving++
@@ -98,13 +98,13 @@ func (n *Node) Status(ctx context.Context) types.Status {
 			}
 		}
 	}
-	out.Tolerance = max(0, min(alive-(voters/2+1), serving-1))
+	out.FailureTolerance = max(0, min(alive-(voters/2+1), serving-1))
 	return out
 }
 
-// behind corrects the lag of the other peers by the leader's commit index. A peer that does not
+// correctPeerLag corrects the lag of the other peers by the leader's commit index. A peer that does not
 // hear the leader does not know its own lag.
-func behind(s types.Status) {
+func correctPeerLag(s types.Status) {
 	at := slices.IndexFunc(s.Peers, func(p types.PeerStatus) bool { return p.ID == s.Leader && p.Reachable })
 	if at < 0 {
 		return
@@ -117,29 +117,29 @@ func behind(s types.Status) {
 	}
 }
 
-// askPeers asks these members for their status, all at once. Address and vote come from the
+// fetchPeerStatuses asks these members for their status, all at once. Address and vote come from the
 // membership, not from the answers.
-func (n *Node) askPeers(members []cluster.Member) []types.PeerStatus {
+func (n *Node) fetchPeerStatuses(members []cluster.Member) []types.PeerStatus {
 	list := make([]types.PeerStatus, len(members))
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, m := range members {
-		wait.Go(func() {
-			list[i] = n.askPeer(m.ID)
+		wg.Go(func() {
+			list[i] = n.fetchPeerStatus(m.ID)
 			list[i].ID, list[i].Address, list[i].Voter = m.ID, m.Address, m.Voter
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	return list
 }
 
-// askPeer asks one peer for its status. If the peer does not answer, the result says only that.
-func (n *Node) askPeer(id string) types.PeerStatus {
+// fetchPeerStatus asks one peer for its status. If the peer does not answer, the result says only that.
+func (n *Node) fetchPeerStatus(id string) types.PeerStatus {
 	if id == n.cfg.ID {
-		return n.ownStatus()
+		return n.localStatus()
 	}
 	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
 	defer cancel()
-	raw, err := n.cluster.Call(ctx, id, callStatus, nil)
+	raw, err := n.cluster.Call(ctx, id, rpcStatus, nil)
 	var p types.PeerStatus
 	if err != nil || json.Unmarshal(raw, &p) != nil {
 		return types.PeerStatus{ID: id, State: "unreachable", Sealed: true}
@@ -147,20 +147,20 @@ func (n *Node) askPeer(id string) types.PeerStatus {
 	return p
 }
 
-func (n *Node) answerStatus(context.Context, string, []byte) ([]byte, error) {
-	status := n.ownStatus()
-	if n.custody.Leaving() {
+func (n *Node) handleStatus(context.Context, string, []byte) ([]byte, error) {
+	status := n.localStatus()
+	if n.keyManager.IsLeaving() {
 		status.ShareSet = ""
 	}
 	return json.Marshal(status)
 }
 
-func (n *Node) ownStatus() types.PeerStatus {
+func (n *Node) localStatus() types.PeerStatus {
 	status := n.cluster.Status()
 	view := n.replica.View()
 	data, all := view.Hashes()
-	draining, _ := n.Draining()
-	reason, fault := n.custody.Reason(), n.anchor.Fault()
+	draining, _ := n.DrainState()
+	reason, fault := n.keyManager.MissingKeysReason(), n.anchor.ChainMismatch()
 	if status.Problem != nil {
 		reason = status.Problem.Error()
 	}
@@ -176,50 +176,52 @@ func (n *Node) ownStatus() types.PeerStatus {
 	for _, a := range status.Alarms {
 		alarms = append(alarms, types.Alarm{Kind: string(a.Kind), Detail: a.Detail, Since: a.Since})
 	}
-	alarms = slices.Concat(alarms, n.backup.Alarms(), n.accord.Alarms(), n.clock.Alarms(), n.custody.Alarms(),
+	alarms = slices.Concat(alarms, n.backup.Alarms(), n.stateChecker.Alarms(), n.clock.Alarms(), n.keyManager.Alarms(),
 		n.memoryAlarms())
-	if since, err := seal.MemoryFault(); err != nil {
-		alarms = append(alarms, types.Alarm{Kind: alarmMemory, Since: since,
+	if since, err := seal.MemoryLockError(); err != nil {
+		alarms = append(alarms, types.Alarm{Kind: alarmMemoryNotLocked, Since: since,
 			Detail: "the system refuses to lock memory, so that keys could reach swap: raise RLIMIT_MEMLOCK (LimitMEMLOCK) or turn swap off, and restart this peer"})
 	}
-	if n.unsafeIdentity() {
-		alarms = append(alarms, types.Alarm{Kind: alarmAuthority,
+	if n.hasUnsafeIdentity() {
+		alarms = append(alarms, types.Alarm{Kind: alarmDevelopmentAuthority,
 			Detail: "this peer has its identity from the authority of a development cluster, which gives every program the identity that it asks for: use SPIRE, or start development clusters with --development"})
 	}
-	if err := n.source.Check(n.now()); err != nil {
-		alarms = append(alarms, types.Alarm{Kind: alarmIdentity, Detail: err.Error()})
+	if err := n.identitySource.Check(n.now()); err != nil {
+		alarms = append(alarms, types.Alarm{Kind: alarmIdentityLost, Detail: err.Error()})
 	}
 	return types.PeerStatus{ID: n.cfg.ID, Alarms: alarms, Reachable: true, State: string(status.State), Sealed: n.store.Sealed(), Draining: draining, Reason: reason,
 		Term: status.Term, CommitIndex: status.CommitCommand, AppliedIndex: view.Index(), Lag: status.Lag, LastContact: max(status.LastContact.Seconds(), -1), LastTerm: status.LastTerm, LastIndex: status.LastIndex,
 		DataHash: hex.EncodeToString(data[:]), StateHash: hex.EncodeToString(all[:]),
 		AuditFailed: auditErr != nil,
-		AuditCount:  n.audit.Count(), AuditFault: fault, SVIDExpiry: n.source.Expiry(), Version: version.Release, Level: fsm.Level, Damaged: n.store.Damaged(), ShareSet: inUse, Keepers: n.custody.KeeperNames(), Archive: n.backup.Status()}
+		AuditCount:  n.audit.Count(), AuditFault: fault, SVIDExpiry: n.identitySource.Expiry(), Version: version.Release, FormatLevel: fsm.Level, DamagedRecords: n.store.DamagedRecords(), ShareSet: inUse, Keepers: n.keyManager.KeeperNames(), Archive: n.backup.Status()}
 }
 
-// unsafeIdentity reports whether the identity of this peer is from the development authority, outside of
+// hasUnsafeIdentity reports whether the identity of this peer is from the development authority, outside of
 // a development cluster.
-func (n *Node) unsafeIdentity() bool { return !n.cfg.Development && n.source.Development() }
+func (n *Node) hasUnsafeIdentity() bool {
+	return !n.cfg.Development && n.identitySource.IsDevelopment()
+}
 
-// standing returns the state of the other peers to the services. It implements keymanager.Members.
-type standing struct{ n *Node }
+// memberStatus returns the state of the other peers to the services. It implements keymanager.Members.
+type memberStatus struct{ n *Node }
 
-func (s standing) Holders() []keymanager.Holder {
-	var list []keymanager.Holder
-	for _, p := range s.n.askPeers(s.n.cluster.Status().Members) {
-		list = append(list, holderOf(p))
+func (s memberStatus) KeyStatuses() []keymanager.MemberKeyStatus {
+	var list []keymanager.MemberKeyStatus
+	for _, p := range s.n.fetchPeerStatuses(s.n.cluster.Status().Members) {
+		list = append(list, toMemberKeyStatus(p))
 	}
 	return list
 }
 
-func (s standing) Leader() (keymanager.Holder, bool) {
+func (s memberStatus) LeaderKeyStatus() (keymanager.MemberKeyStatus, bool) {
 	leader := s.n.cluster.Status().Leader
 	if leader == "" {
-		return keymanager.Holder{}, false
+		return keymanager.MemberKeyStatus{}, false
 	}
-	return holderOf(s.n.askPeer(leader)), true
+	return toMemberKeyStatus(s.n.fetchPeerStatus(leader)), true
 }
 
-func (s standing) Others() []string {
+func (s memberStatus) OtherIDs() []string {
 	return slices.DeleteFunc(s.n.memberIDs(), func(id string) bool { return id == s.n.cfg.ID })
 }
 
@@ -241,27 +243,27 @@ func (n *Node) memberIDs() (ids []string) {
 	return ids
 }
 
-func (s standing) Roster() keeper.Roster {
+func (s memberStatus) Roster() keeper.MemberList {
 	status := s.n.cluster.Status()
 	if !status.Formed || status.CommitIndex == 0 {
-		return keeper.Roster{}
+		return keeper.MemberList{}
 	}
-	r := keeper.Roster{Incarnation: status.Incarnation, Index: status.CommitIndex}
+	r := keeper.MemberList{Incarnation: status.Incarnation, Index: status.CommitIndex}
 	for _, m := range status.Members {
 		r.IDs = append(r.IDs, m.ID)
 	}
 	return r
 }
 
-func holderOf(p types.PeerStatus) keymanager.Holder {
-	return keymanager.Holder{ID: p.ID, Silent: !p.Reachable, Forms: p.State == string(cluster.Forming), Votes: p.Voter, Serves: p.Reachable && !p.Sealed, ShareSet: p.ShareSet, Keepers: p.Keepers}
+func toMemberKeyStatus(p types.PeerStatus) keymanager.MemberKeyStatus {
+	return keymanager.MemberKeyStatus{ID: p.ID, IsUnreachable: !p.Reachable, IsForming: p.State == string(cluster.StateForming), IsVoter: p.Voter, IsServing: p.Reachable && !p.Sealed, ShareSet: p.ShareSet, Keepers: p.Keepers}
 }
 
-// leaderArchive returns the state of the archive at the leader.
-func (n *Node) leaderArchive() (string, *types.ArchiveStatus) {
+// leaderArchiveStatus returns the state of the archive at the leader.
+func (n *Node) leaderArchiveStatus() (string, *types.ArchiveStatus) {
 	leader := n.cluster.Status().Leader
 	if leader == "" {
 		return "", nil
 	}
-	return leader, n.askPeer(leader).Archive
+	return leader, n.fetchPeerStatus(leader).Archive
 }

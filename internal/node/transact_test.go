@@ -17,8 +17,8 @@ import (
 // and each acknowledged transfer is included once.
 func TestSlowTransactionsAreAtomic(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
 	const accounts, start, workers, each = 4, 1000, 6, 15
 	path := func(i int) string { return fmt.Sprintf("bank/%d", i) }
 	balance := func(n int) secret.Values { return secret.Values{"balance": secret.Text(strconv.Itoa(n))} }
@@ -44,7 +44,7 @@ func TestSlowTransactionsAreAtomic(t *testing.T) {
 	var wg sync.WaitGroup
 	for w := range workers {
 		// Each client begins with a different peer, and asks the next one after a failure.
-		cl := c.Client(nodetest.Role("superuser"), w%3, (w+1)%3, (w+2)%3)
+		cl := c.Client(nodetest.RolePath("superuser"), w%3, (w+1)%3, (w+2)%3)
 		wg.Go(func() {
 			for k := 0; k < each; {
 				from, to := (w+k)%accounts, (w+k+1+w%(accounts-1))%accounts
@@ -80,9 +80,9 @@ func TestSlowTransactionsAreAtomic(t *testing.T) {
 	go func() { wg.Wait(); close(finished) }()
 	select {
 	case <-half:
-		leader := c.Leader()
+		leader := c.WaitLeader()
 		c.Stop(leader)
-		c.Leader()
+		c.WaitLeader()
 		c.Start(leader)
 	case <-finished:
 	}

@@ -16,9 +16,9 @@ import (
 )
 
 // Open connections end at every TLS port when the authority of their certificate is withdrawn.
-func TestConnectionsEndWithTheirAuthority(t *testing.T) {
+func TestConnectionsCloseWhenTheirCAIsRetired(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
 	svid, err := c.Authority.Issue("/spike/nexus/nexus-2", time.Hour) // which every port accepts
 	if err != nil {
 		t.Fatal(err)
@@ -33,7 +33,7 @@ func TestConnectionsEndWithTheirAuthority(t *testing.T) {
 		"Keeper": {c.KeeperAddress(0), "http/1.1", "GET / HTTP/1.1\r\nHost: x\r\n\r\n"},
 		"peer":   {c.PeerAddress(0), "h2", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"},
 	} {
-		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
+		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Timeout)
 		defer cancel()
 		conn, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{certificate}, NextProtos: []string{port.protocol}}}).DialContext(ctx, "tcp", port.address)
 		if err != nil {
@@ -56,7 +56,7 @@ func TestConnectionsEndWithTheirAuthority(t *testing.T) {
 		}
 	}
 	// The cluster goes on with its new identities.
-	if _, err := c.Client(nodetest.Role("superuser")).List(t.Context(), types.ListRequest{}); err != nil {
+	if _, err := c.Client(nodetest.RolePath("superuser")).List(t.Context(), types.ListRequest{}); err != nil {
 		t.Error(err)
 	}
 }

@@ -18,14 +18,14 @@ import (
 
 // Invariant 7 for watches: after a revocation is acknowledged, no peer reports events any more.
 // This holds for waiting watches and for new ones.
-func TestInvariant7RevocationEndsWatches(t *testing.T) {
+func TestRevocationEndsWatches(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	const app = "/workload/web"
-	policy := types.Policy{Name: "web", SPIFFEID: exact("spiffe://" + nodetest.Domain + app), Path: prefix("web"), Permissions: []string{"read", "list"}}
+	policy := types.Policy{Name: "web", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + app), Path: prefixPattern("web"), Permissions: []string{"read", "list"}}
 	var su, watchers [3]*client.Client
 	for i := range watchers {
-		su[i], watchers[i] = c.Client(nodetest.Role("superuser"), i), c.Client(app, i)
+		su[i], watchers[i] = c.Client(nodetest.RolePath("superuser"), i), c.Client(app, i)
 	}
 	for round := range 10 {
 		if _, err := su[round%3].PutPolicy(ctx, policy); err != nil {
@@ -76,9 +76,9 @@ func TestInvariant7RevocationEndsWatches(t *testing.T) {
 // and in order, while the peers stop and start.
 func TestSlowWatchOverRestarts(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
-	su := c.Client(nodetest.Role("superuser"))
-	w, err := c.Client(nodetest.Role("superuser")).Watch(ctx, client.WatchOptions{Prefix: "feed/"})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
+	su := c.Client(nodetest.RolePath("superuser"))
+	w, err := c.Client(nodetest.RolePath("superuser")).Watch(ctx, client.WatchOptions{Prefix: "feed/"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -122,7 +122,7 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 		c.Stop(i)
 		hear(heard + 10)
 		c.Start(i)
-		c.Ready()
+		c.WaitReady()
 	}
 	hear(heard + 10)
 	close(stop)
@@ -132,14 +132,14 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 	var told [][]types.Event
 	at := w.Index() - 20
 	for i := range 3 {
-		w, err := c.Client(nodetest.Role("superuser"), i).Watch(ctx, client.WatchOptions{Prefix: "feed/", After: at})
+		w, err := c.Client(nodetest.RolePath("superuser"), i).Watch(ctx, client.WatchOptions{Prefix: "feed/", After: at})
 		var events []types.Event
 		if err == nil {
 			events, err = w.Next(ctx)
 		}
 		if err == nil {
 			told = append(told, events)
-		} else if secret.CodeOf(err) != secret.CodeForgotten {
+		} else if secret.CodeOf(err) != secret.CodeCompacted {
 			t.Fatal(err)
 		}
 	}
@@ -152,7 +152,7 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 		t.Errorf("%d peers reach back to %d", len(told), at)
 	}
 	// All peers were restarted since, so none has the changes from the beginning.
-	if _, err := su.Watch(ctx, client.WatchOptions{Prefix: "feed/", After: from}); secret.CodeOf(err) != secret.CodeForgotten {
+	if _, err := su.Watch(ctx, client.WatchOptions{Prefix: "feed/", After: from}); secret.CodeOf(err) != secret.CodeCompacted {
 		t.Error(err)
 	}
 }
@@ -161,28 +161,28 @@ func TestSlowWatchOverRestarts(t *testing.T) {
 // peer.
 func TestWatchEndsWithThePeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	for what, end := range map[string]func(i int){
-		"drained": func(i int) { c.Node(i).Drain(true) },
+		"drained": func(i int) { c.Node(i).SetDraining(true) },
 		"stopped": func(i int) { c.Stop(i) },
 	} {
-		i := (c.Leader() + 1) % 3
+		i := (c.WaitLeader() + 1) % 3
 		if what == "stopped" {
-			i = (c.Leader() + 2) % 3
+			i = (c.WaitLeader() + 2) % 3
 		}
-		web := c.Client(nodetest.Role("superuser"), i)
+		web := c.Client(nodetest.RolePath("superuser"), i)
 		if _, err := web.Watch(ctx, client.WatchOptions{}); err != nil { // makes sure that the peer serves
 			t.Fatal(err)
 		}
 		requests := make(chan error, 1)
 		go func() {
 			body, _ := json.Marshal(types.WatchRequest{Path: "quiet", WaitSeconds: 20})
-			hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.Source(nodetest.Role("operator")).Client(nodetest.Anyone)}}
+			hc := &http.Client{Transport: &http.Transport{TLSClientConfig: c.IdentitySource(nodetest.RolePath("operator")).Client(nodetest.AllowAnyID)}}
 			defer hc.CloseIdleConnections()
 			response, err := hc.Post(c.Address(i)+types.RouteSecretWatch, "application/json", bytes.NewReader(body))
 			if err == nil {
 				defer response.Body.Close()
-				var failure types.Failure
+				var failure types.ErrorResponse
 				raw, _ := io.ReadAll(response.Body)
 				json.Unmarshal(raw, &failure)
 				if response.StatusCode != http.StatusServiceUnavailable || failure.Reason != "draining" {

@@ -8,14 +8,14 @@ import (
 )
 
 // A set keeps the rules of a bounded number of callers, however many identities ask.
-func TestSelectionsAreBounded(t *testing.T) {
+func TestCallerCacheIsBounded(t *testing.T) {
 	t.Parallel()
 	s := NewSet()
-	for i := range maxCallers + maxCallers/8 {
+	for i := range maxCachedCallers + maxCachedCallers/8 {
 		s.Decide(secret.Caller{ID: fmt.Sprint("spiffe://example.org/caller/", i)}, secret.Read, "a")
 	}
 	kept := 0
-	s.callers.Range(func(any, any) bool {
+	s.rulesByCaller.Range(func(any, any) bool {
 		kept++
 		return true
 	})
@@ -27,7 +27,7 @@ func TestSelectionsAreBounded(t *testing.T) {
 func TestRulesOfACallerAreSelectedOnce(t *testing.T) {
 	t.Parallel()
 	s := NewSet()
-	if first := s.rulesOf("a"); s.rulesOf("b") == first || s.rulesOf("a") != first {
+	if first := s.rulesFor("a"); s.rulesFor("b") == first || s.rulesFor("a") != first {
 		t.Error("the set does not keep one selection for each caller")
 	}
 }

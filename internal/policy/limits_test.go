@@ -24,14 +24,14 @@ func TestSizeOfPatterns(t *testing.T) {
 			pairs = append(pairs, [2]secret.Pattern{p, every})
 		}
 		for _, pair := range pairs {
-			size, err := policy.Check(secret.Policy{Name: "p", SPIFFEID: pair[0], Path: pair[1], Permissions: secret.Read})
+			size, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: pair[0], Path: pair[1], Permissions: secret.Read})
 			if (err != nil) != (steps == refused) || err == nil && size != steps+2 {
 				t.Errorf("%.20q: %d, %v", text, size, err)
 			}
 		}
 	}
 	check := func(p secret.Pattern) (int, error) {
-		return policy.Check(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://a/b"}, Path: p, Permissions: secret.Read})
+		return policy.Validate(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://a/b"}, Path: p, Permissions: secret.Read})
 	}
 	if size, err := check(secret.Pattern{Kind: secret.Glob, Text: "(*"}); size != 6 || err != nil {
 		t.Error("a glob:", size, err)
@@ -42,7 +42,7 @@ func TestSizeOfPatterns(t *testing.T) {
 		}
 	}
 	for n, taken := range map[int]bool{500: true, 501: false} {
-		if _, err := policy.FromWire("path", "^"+strings.Repeat("a", n-2)+"$", false); (err == nil) != taken {
+		if _, err := policy.ParseSpikePattern("path", "^"+strings.Repeat("a", n-2)+"$", false); (err == nil) != taken {
 			t.Error(n, err)
 		}
 	}

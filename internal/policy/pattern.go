@@ -11,10 +11,10 @@ import (
 // MaxPatternBytes is the longest text of a pattern: SPIKE's limit for paths.
 const MaxPatternBytes = 500
 
-// MaxSteps bounds the cost of a policy: the memory of its patterns on every peer, and the time for
+// MaxPatternSteps bounds the cost of a policy: the memory of its patterns on every peer, and the time for
 // each byte of a name. It holds for both patterns together. The worst policy then takes 2 ms of a
 // decision and 90 KiB (BenchmarkWorstPolicy), and usual ones a microsecond and 5 KiB.
-const MaxSteps = 512
+const MaxPatternSteps = 512
 
 // ReasonUnanchored is the reason of the error for a SPIKE pattern that can match part of a
 // name.
@@ -23,17 +23,17 @@ const ReasonUnanchored = "pattern_not_anchored"
 // matcher is a compiled pattern. Every name that it matches begins with literal, which serves
 // as an index in a Set.
 type matcher struct {
-	literal string
-	match   func(string) bool
+	literalPrefix string
+	match         func(string) bool
 }
 
-// compile checks p and prepares it for matching. Matching takes time linear in the length of
+// compilePattern checks p and prepares it for matching. Matching takes time linear in the length of
 // the name, for every pattern. Go's regexp package guarantees that.
-func compile(subject string, p secret.Pattern) (matcher, error) {
+func compilePattern(subject string, p secret.Pattern) (matcher, error) {
 	if p.Text == "" || len(p.Text) > MaxPatternBytes {
 		return matcher{}, secret.Invalid(subject, "a pattern has 1 to 500 bytes")
 	}
-	if !secret.Printable(p.Text) {
+	if !secret.IsPrintable(p.Text) {
 		return matcher{}, secret.Invalid(subject, "a pattern holds only printable characters")
 	}
 	switch p.Kind {
@@ -50,23 +50,23 @@ func compile(subject string, p secret.Pattern) (matcher, error) {
 		}}, nil
 	case secret.Glob:
 		literal, _, _ := strings.Cut(p.Text, "*")
-		return fromRegexp(subject, globExpression(p.Text), literal)
+		return newRegexpMatcher(subject, globToRegexp(p.Text), literal)
 	case secret.Regexp:
 		expression := p.Text
 		// Check the expression alone first. "a)|(b" is invalid, but valid between the parentheses
 		// added below, where it would escape the anchors.
-		if _, err := parse(subject, expression); err != nil {
+		if _, err := parseRegexp(subject, expression); err != nil {
 			return matcher{}, err
 		}
-		if !anchored(expression) {
+		if !isAnchored(expression) {
 			expression = "^(" + expression + ")$"
 		}
-		return fromRegexp(subject, expression, literalPrefix(expression))
+		return newRegexpMatcher(subject, expression, literalPrefix(expression))
 	}
 	return matcher{}, secret.Invalid(subject, "a pattern's kind is one of exact, prefix, glob, regexp")
 }
 
-func fromRegexp(subject, expression, literal string) (matcher, error) {
+func newRegexpMatcher(subject, expression, literal string) (matcher, error) {
 	re, err := regexp.Compile(expression)
 	if err != nil {
 		return matcher{}, secret.Invalid(subject, "the pattern is not a valid regular expression")
@@ -74,9 +74,9 @@ func fromRegexp(subject, expression, literal string) (matcher, error) {
 	return matcher{literal, re.MatchString}, nil
 }
 
-// parse does not return the parser's errors, because they contain the pattern, and patterns are
+// parseRegexp does not return the parser's errors, because they contain the pattern, and patterns are
 // secret.
-func parse(subject, expression string) (*syntax.Regexp, error) {
+func parseRegexp(subject, expression string) (*syntax.Regexp, error) {
 	parsed, err := syntax.Parse(expression, syntax.Perl)
 	if err != nil {
 		return nil, secret.Invalid(subject, "the pattern is not a valid regular expression")
@@ -84,51 +84,51 @@ func parse(subject, expression string) (*syntax.Regexp, error) {
 	return parsed, nil
 }
 
-// stepsOf returns the size of a pattern when compiled, without compiling it. Exact texts and
+// patternSteps returns the size of a pattern when compiled, without compiling it. Exact texts and
 // prefixes need no expression, and cost nothing.
-func stepsOf(subject string, p secret.Pattern) (int, error) {
+func patternSteps(subject string, p secret.Pattern) (int, error) {
 	expression := p.Text
 	switch {
 	case len(p.Text) > MaxPatternBytes, p.Kind != secret.Glob && p.Kind != secret.Regexp: // compile refuses wrong ones
 		return 0, nil
 	case p.Kind == secret.Glob:
-		expression = globExpression(p.Text)
+		expression = globToRegexp(p.Text)
 	}
-	parsed, err := parse(subject, expression)
+	parsed, err := parseRegexp(subject, expression)
 	if err != nil {
 		return 0, err
 	}
-	return steps(parsed), nil
+	return regexpSteps(parsed), nil
 }
 
-// boundsPerStep is the number of bounds of a class's ranges that take as much memory as a step.
-const boundsPerStep = 16
+// classBoundsPerStep is the number of bounds of a class's ranges that take as much memory as a step.
+const classBoundsPerStep = 16
 
-// steps estimates the size of a compiled expression. It counts about one step for each
-// character, class and choice, times its repetitions. It stops counting above MaxSteps.
-func steps(re *syntax.Regexp) int {
+// regexpSteps estimates the size of a compiled expression. It counts about one step for each
+// character, class and choice, times its repetitions. It stops counting above MaxPatternSteps.
+func regexpSteps(re *syntax.Regexp) int {
 	n := 1
 	switch re.Op {
 	case syntax.OpLiteral:
 		n = len(re.Rune)
 	case syntax.OpCharClass: // a copy at each repetition, and \pL has 1300 bounds
-		n += len(re.Rune) / boundsPerStep
+		n += len(re.Rune) / classBoundsPerStep
 	case syntax.OpCapture:
 		n = 2 // one at each edge
 	case syntax.OpRepeat:
 		n = 0
 	}
 	for _, sub := range re.Sub {
-		n = min(n+steps(sub), MaxSteps+1)
+		n = min(n+regexpSteps(sub), MaxPatternSteps+1)
 	}
 	if re.Op == syntax.OpRepeat {
 		n *= max(re.Min, re.Max, 1)
 	}
-	return min(n, MaxSteps+1)
+	return min(n, MaxPatternSteps+1)
 }
 
-// globExpression returns the regular expression that matches the same whole names as the glob.
-func globExpression(glob string) string {
+// globToRegexp returns the regular expression that matches the same whole names as the glob.
+func globToRegexp(glob string) string {
 	var b strings.Builder
 	b.WriteByte('^')
 	for rest := glob; rest != ""; {
@@ -149,22 +149,22 @@ func globExpression(glob string) string {
 	return b.String()
 }
 
-// anchored reports whether the expression matches only whole names. Then each alternative
+// isAnchored reports whether the expression matches only whole names. Then each alternative
 // begins and ends with a text anchor. With the multi-line flag, "^" and "$" are line anchors
 // and do not count.
-func anchored(expression string) bool {
+func isAnchored(expression string) bool {
 	parsed, err := syntax.Parse(expression, syntax.Perl)
-	return err == nil && fixed(parsed, syntax.OpBeginText) && fixed(parsed, syntax.OpEndText)
+	return err == nil && hasAnchorAtEdge(parsed, syntax.OpBeginText) && hasAnchorAtEdge(parsed, syntax.OpEndText)
 }
 
-// fixed reports whether every match of re has the anchor at its edge. The edge is the first
+// hasAnchorAtEdge reports whether every match of re has the anchor at its edge. The edge is the first
 // element for OpBeginText, and the last for OpEndText.
-func fixed(re *syntax.Regexp, anchor syntax.Op) bool {
+func hasAnchorAtEdge(re *syntax.Regexp, anchor syntax.Op) bool {
 	switch re.Op {
 	case anchor:
 		return true
 	case syntax.OpCapture:
-		return fixed(re.Sub[0], anchor)
+		return hasAnchorAtEdge(re.Sub[0], anchor)
 	case syntax.OpConcat:
 		if len(re.Sub) == 0 {
 			return false
@@ -173,10 +173,10 @@ func fixed(re *syntax.Regexp, anchor syntax.Op) bool {
 		if anchor == syntax.OpEndText {
 			edge = re.Sub[len(re.Sub)-1]
 		}
-		return fixed(edge, anchor)
+		return hasAnchorAtEdge(edge, anchor)
 	case syntax.OpAlternate:
 		for _, sub := range re.Sub {
-			if !fixed(sub, anchor) {
+			if !hasAnchorAtEdge(sub, anchor) {
 				return false
 			}
 		}
@@ -205,46 +205,46 @@ func literalPrefix(expression string) string {
 	return string(first.Rune)
 }
 
-// wirePathPattern and wireSPIFFEPattern are the alphabets that SPIKE's clients accept. This
+// spikePathAlphabet and spikeSPIFFEIDAlphabet are the alphabets that SPIKE's clients accept. This
 // package refuses the same patterns as they do.
 var (
-	wirePathPattern   = regexp.MustCompile(`^[a-zA-Z0-9._\-/^$()?+*|[\]{}\\]+$`)
-	wireSPIFFEPattern = regexp.MustCompile(`^\^?spiffe://[\\a-zA-Z0-9.\-*()+?\[\]]+(/[\\/a-zA-Z0-9._\-*()+?\[\]]+)*\$?$`)
+	spikePathAlphabet     = regexp.MustCompile(`^[a-zA-Z0-9._\-/^$()?+*|[\]{}\\]+$`)
+	spikeSPIFFEIDAlphabet = regexp.MustCompile(`^\^?spiffe://[\\a-zA-Z0-9.\-*()+?\[\]]+(/[\\/a-zA-Z0-9._\-*()+?\[\]]+)*\$?$`)
 )
 
-// FromWire reads a pattern of the SPIKE protocol: a regular expression that must be anchored on
+// ParseSpikePattern reads a pattern of the SPIKE protocol: a regular expression that must be anchored on
 // both sides. SPIKE itself matches substrings, so an unanchored pattern grants more than it
-// seems to. FromWire refuses such a pattern with ReasonUnanchored, rather than silently anchor
+// seems to. ParseSpikePattern refuses such a pattern with ReasonUnanchored, rather than silently anchor
 // it.
-func FromWire(subject, text string, spiffe bool) (secret.Pattern, error) {
-	alphabet := wirePathPattern
+func ParseSpikePattern(subject, text string, spiffe bool) (secret.Pattern, error) {
+	alphabet := spikePathAlphabet
 	if spiffe {
-		alphabet = wireSPIFFEPattern
+		alphabet = spikeSPIFFEIDAlphabet
 	}
 	if len(text) > MaxPatternBytes || !alphabet.MatchString(text) {
 		return secret.Pattern{}, secret.Invalid(subject, "the pattern is empty, too long or holds characters that SPIKE does not allow")
 	}
-	if _, err := parse(subject, text); err != nil {
+	if _, err := parseRegexp(subject, text); err != nil {
 		return secret.Pattern{}, err
 	}
-	if !anchored(text) {
+	if !isAnchored(text) {
 		return secret.Pattern{}, &secret.Error{Code: secret.CodeInvalid, Subject: subject,
 			Message: "the pattern is not anchored: begin each alternative with ^ and end it with $", Reason: ReasonUnanchored}
 	}
 	return secret.Pattern{Kind: secret.Regexp, Text: text}, nil
 }
 
-// ToWire returns p in the form of the SPIKE protocol: an anchored regular expression.
-func ToWire(p secret.Pattern) string {
+// FormatSpikePattern returns p in the form of the SPIKE protocol: an anchored regular expression.
+func FormatSpikePattern(p secret.Pattern) string {
 	switch p.Kind {
 	case secret.Exact:
 		return "^" + regexp.QuoteMeta(p.Text) + "$"
 	case secret.Prefix:
 		return "^" + regexp.QuoteMeta(strings.TrimSuffix(p.Text, "/")) + "(/.*)?$"
 	case secret.Glob:
-		return globExpression(p.Text)
+		return globToRegexp(p.Text)
 	}
-	if anchored(p.Text) {
+	if isAnchored(p.Text) {
 		return p.Text
 	}
 	return "^(" + p.Text + ")$"

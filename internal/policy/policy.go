@@ -22,26 +22,26 @@ type Compiled struct {
 	spiffe, path matcher
 }
 
-// Check returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
-// that is larger than MaxSteps, and one that cannot match as meant. The peer that a writer asks calls it.
+// Validate returns the size of p's patterns when compiled. It refuses a policy that Compile refuses, one
+// that is larger than MaxPatternSteps, and one that cannot match as meant. The peer that a writer asks calls it.
 // All others take the policy as it was accepted, because two releases of Go may count differently.
-func Check(p secret.Policy) (size int, err error) {
-	spiffe, err := stepsOf("SPIFFE id pattern", p.SPIFFEID)
+func Validate(p secret.Policy) (size int, err error) {
+	spiffe, err := patternSteps("SPIFFE id pattern", p.SPIFFEID)
 	if err != nil {
 		return 0, err
 	}
-	path, err := stepsOf("path pattern", p.Path)
+	path, err := patternSteps("path pattern", p.Path)
 	if err != nil {
 		return 0, err
 	}
-	if spiffe+path > MaxSteps {
+	if spiffe+path > MaxPatternSteps {
 		return 0, secret.Invalid("patterns", "they are too large: a character or a wildcard is one step, a repetition {n} counts n times, and both patterns together have at most 512")
 	}
 	compiled, err := Compile(p)
 	if err != nil {
 		return 0, err
 	}
-	return spiffe + path, compiled.checkMeaning()
+	return spiffe + path, compiled.checkPatternsCanMatch()
 }
 
 // Compile checks the name, the patterns and the permissions of p, and compiles the patterns.
@@ -52,47 +52,47 @@ func Compile(p secret.Policy) (*Compiled, error) {
 	if p.Permissions == 0 {
 		return nil, secret.Invalid("permissions", "a policy needs at least one permission")
 	}
-	spiffe, err := compile("SPIFFE id pattern", p.SPIFFEID)
+	spiffe, err := compilePattern("SPIFFE id pattern", p.SPIFFEID)
 	if err != nil {
 		return nil, err
 	}
-	path, err := compile("path pattern", p.Path)
+	path, err := compilePattern("path pattern", p.Path)
 	if err != nil {
 		return nil, err
 	}
 	return &Compiled{p, spiffe, path}, nil
 }
 
-// covers reports whether the policy applies to path. Reserved paths stand for privileges, so no wildcard
+// matchesPath reports whether the policy applies to path. Reserved paths stand for privileges, so no wildcard
 // reaches them by accident: the pattern must begin with their name.
-func (c *Compiled) covers(path secret.Path) bool {
-	return (!path.Reserved() || c.namesReserved()) && c.path.match(string(path))
+func (c *Compiled) matchesPath(path secret.Path) bool {
+	return (!path.IsReserved() || c.hasReservedPrefix()) && c.path.match(string(path))
 }
 
-// namesReserved reports whether the path pattern begins with the name of the reserved paths.
-func (c *Compiled) namesReserved() bool { return secret.Path(c.path.literal).Reserved() }
+// hasReservedPrefix reports whether the path pattern begins with the name of the reserved paths.
+func (c *Compiled) hasReservedPrefix() bool { return secret.Path(c.path.literalPrefix).IsReserved() }
 
 // Set is an immutable collection of policies. It selects the rules of a caller once and keeps
 // them. So a decision costs the same with ten policies as with thousands.
 type Set struct {
-	byName  map[string]*Compiled
-	callers sync.Map // caller id → *rules; at most maxCallers entries
-	mu      sync.Mutex
-	cached  int // guarded by mu
+	byName        map[string]*Compiled
+	rulesByCaller sync.Map // caller id → *rules; at most maxCachedCallers entries
+	mu            sync.Mutex
+	cachedCallers int // guarded by mu
 
-	sort   sync.Once
-	sorted []secret.Policy // see List
+	sortOnce sync.Once
+	sorted   []secret.Policy // see List
 }
 
-// maxCallers bounds the number of callers whose rules are kept. Applications have few
+// maxCachedCallers bounds the number of callers whose rules are kept. Applications have few
 // identities, and a stranger with many must not fill the memory.
-const maxCallers = 4096
+const maxCachedCallers = 4096
 
-// rules are the policies of one caller, indexed by the literal with which their paths begin.
-type rules struct {
-	byLiteral map[string][]*Compiled
-	lengths   []int         // distinct lengths of the literals, ascending
-	listed    func() Listed // see Set.Listed
+// callerRules are the policies of one caller, indexed by the literal with which their paths begin.
+type callerRules struct {
+	byPathPrefix   map[string][]*Compiled
+	prefixLengths  []int                 // distinct lengths of the literals, ascending
+	listableRanges func() ListableRanges // see Set.ListableRanges
 }
 
 // NewSet returns a set of the policies. If two have the same name, the later one counts.
@@ -127,7 +127,7 @@ func (s *Set) Get(name string) (secret.Policy, bool) {
 
 // List returns all policies, sorted by name. The caller must not change the slice.
 func (s *Set) List() []secret.Policy {
-	s.sort.Do(func() {
+	s.sortOnce.Do(func() {
 		for _, p := range s.byName {
 			s.sorted = append(s.sorted, p.Policy)
 		}
@@ -138,8 +138,8 @@ func (s *Set) List() []secret.Policy {
 
 // Decision is an answer with its reason, for the audit record.
 type Decision struct {
-	Allowed bool
-	By      string // "role superuser", "policy web-reader"; "" when denied
+	Allowed   bool
+	GrantedBy string // "role superuser", "policy web-reader"; "" when denied
 }
 
 // Decide decides whether caller has every right in wanted on path.
@@ -147,16 +147,16 @@ func (s *Set) Decide(caller secret.Caller, wanted secret.Permission, path secret
 	if RoleGrants(caller.Role, path) {
 		return Decision{true, "role " + string(caller.Role)}
 	}
-	if !takesPolicies(caller.Role) {
+	if !isSubjectToPolicies(caller.Role) {
 		return Decision{}
 	}
-	r := s.rulesOf(caller.ID)
-	for _, n := range r.lengths {
+	r := s.rulesFor(caller.ID)
+	for _, n := range r.prefixLengths {
 		if n > len(path) {
 			break
 		}
-		for _, p := range r.byLiteral[string(path[:n])] {
-			if p.Permissions.Grants(wanted) && p.covers(path) {
+		for _, p := range r.byPathPrefix[string(path[:n])] {
+			if p.Permissions.Grants(wanted) && p.matchesPath(path) {
 				return Decision{true, "policy " + p.Name}
 			}
 		}
@@ -164,9 +164,9 @@ func (s *Set) Decide(caller secret.Caller, wanted secret.Permission, path secret
 	return Decision{}
 }
 
-// takesPolicies reports whether policies apply to callers with this role. The system's own
+// isSubjectToPolicies reports whether policies apply to callers with this role. The system's own
 // identities are not applications. No policy grants them anything, however wide its pattern.
-func takesPolicies(role secret.Role) bool {
+func isSubjectToPolicies(role secret.Role) bool {
 	switch role {
 	case secret.RoleNone, secret.RoleAdmin, secret.RoleOperator, secret.RoleLite:
 		return true
@@ -182,39 +182,39 @@ func RoleGrants(role secret.Role, path secret.Path) bool {
 	case secret.RoleAdmin:
 		return path == secret.SystemPolicies
 	case secret.RoleOperator:
-		return !path.Reserved() || path == secret.SystemSecrets
+		return !path.IsReserved() || path == secret.SystemSecrets
 	case secret.RoleLite:
 		return path == secret.SystemCipher
 	}
 	return false
 }
 
-func (s *Set) rulesOf(id string) *rules {
-	if r, ok := s.callers.Load(id); ok {
-		return r.(*rules)
+func (s *Set) rulesFor(id string) *callerRules {
+	if r, ok := s.rulesByCaller.Load(id); ok {
+		return r.(*callerRules)
 	}
-	r := &rules{byLiteral: map[string][]*Compiled{}}
+	r := &callerRules{byPathPrefix: map[string][]*Compiled{}}
 	for _, p := range s.byName {
 		if p.spiffe.match(id) {
-			r.byLiteral[p.path.literal] = append(r.byLiteral[p.path.literal], p)
+			r.byPathPrefix[p.path.literalPrefix] = append(r.byPathPrefix[p.path.literalPrefix], p)
 		}
 	}
 	seen := map[int]bool{}
-	for literal, list := range r.byLiteral {
+	for literal, list := range r.byPathPrefix {
 		// Sorted by name, so that the same policy is always given as the reason.
 		sort.Slice(list, func(i, j int) bool { return list[i].Name < list[j].Name })
 		if !seen[len(literal)] {
 			seen[len(literal)] = true
-			r.lengths = append(r.lengths, len(literal))
+			r.prefixLengths = append(r.prefixLengths, len(literal))
 		}
 	}
-	sort.Ints(r.lengths)
-	r.listed = sync.OnceValue(r.findListed)
+	sort.Ints(r.prefixLengths)
+	r.listableRanges = sync.OnceValue(r.computeListableRanges)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.cached < maxCallers {
-		if _, dup := s.callers.LoadOrStore(id, r); !dup {
-			s.cached++
+	if s.cachedCallers < maxCachedCallers {
+		if _, dup := s.rulesByCaller.LoadOrStore(id, r); !dup {
+			s.cachedCallers++
 		}
 	}
 	return r

@@ -20,7 +20,7 @@ type fataler interface {
 	Fatalf(string, ...any)
 }
 
-func compiled(t fataler, name string, id, path secret.Pattern, p secret.Permission) *policy.Compiled {
+func mustCompile(t fataler, name string, id, path secret.Pattern, p secret.Permission) *policy.Compiled {
 	t.Helper()
 	c, err := policy.Compile(secret.Policy{Name: name, SPIFFEID: id, Path: path, Permissions: p})
 	if err != nil {
@@ -29,7 +29,7 @@ func compiled(t fataler, name string, id, path secret.Pattern, p secret.Permissi
 	return c
 }
 
-func app(id string) secret.Caller { return secret.Caller{ID: id} }
+func appCaller(id string) secret.Caller { return secret.Caller{ID: id} }
 
 const web = "spiffe://example.org/workload/web"
 
@@ -64,14 +64,14 @@ func TestDecide(t *testing.T) {
 		{secret.Pattern{Kind: secret.Glob, Text: "~%/*"}, "~%/é è", true},
 		{secret.Pattern{Kind: secret.Regexp, Text: "é."}, "é🔑", true},
 	} {
-		set := policy.NewSet(compiled(t, "p", everyone, c.path, secret.Read))
-		if got := set.Decide(app(web), secret.Read, c.ask); got.Allowed != c.allowed {
+		set := policy.NewSet(mustCompile(t, "p", everyone, c.path, secret.Read))
+		if got := set.Decide(appCaller(web), secret.Read, c.ask); got.Allowed != c.allowed {
 			t.Errorf("%s %q on %q: allowed %v, want %v", c.path.Kind, c.path.Text, c.ask, got.Allowed, c.allowed)
 		}
-		if set.Decide(app(web), secret.Write, c.ask).Allowed {
+		if set.Decide(appCaller(web), secret.Write, c.ask).Allowed {
 			t.Errorf("%q: a policy for read granted write", c.path.Text)
 		}
-		if set.Decide(app("spiffe://example.org.evil/workload/web"), secret.Read, c.ask).Allowed {
+		if set.Decide(appCaller("spiffe://example.org.evil/workload/web"), secret.Read, c.ask).Allowed {
 			t.Errorf("%q: granted to another trust domain", c.path.Text)
 		}
 	}
@@ -80,7 +80,7 @@ func TestDecide(t *testing.T) {
 func TestRoles(t *testing.T) {
 	t.Parallel()
 	all := secret.Pattern{Kind: secret.Regexp, Text: ".*"}
-	wide := policy.NewSet(compiled(t, "wide", all, all, secret.Super))
+	wide := policy.NewSet(mustCompile(t, "wide", all, all, secret.Super))
 	none := policy.NewSet()
 	paths := map[string]secret.Path{"secret": "a/b", "acl": secret.SystemPolicies, "list": secret.SystemSecrets, "cipher": secret.SystemCipher}
 	for role, allowed := range map[secret.Role]string{
@@ -104,12 +104,12 @@ func TestRoles(t *testing.T) {
 }
 
 // What a caller may list begins at the names that its policies allow.
-func TestListed(t *testing.T) {
+func TestListableRanges(t *testing.T) {
 	t.Parallel()
 	everyone := secret.Pattern{Kind: secret.Prefix, Text: "spiffe://example.org"}
-	set := policy.NewSet(compiled(t, "p", everyone, secret.Pattern{Kind: secret.Prefix, Text: "b"}, secret.List),
-		compiled(t, "q", everyone, secret.Pattern{Kind: secret.Exact, Text: "d"}, secret.List), compiled(t, "r", everyone, secret.Pattern{Kind: secret.Exact, Text: "f"}, secret.Read))
-	listed := set.Listed(app(web))
+	set := policy.NewSet(mustCompile(t, "p", everyone, secret.Pattern{Kind: secret.Prefix, Text: "b"}, secret.List),
+		mustCompile(t, "q", everyone, secret.Pattern{Kind: secret.Exact, Text: "d"}, secret.List), mustCompile(t, "r", everyone, secret.Pattern{Kind: secret.Exact, Text: "f"}, secret.Read))
+	listed := set.ListableRanges(appCaller(web))
 	for from, want := range map[string]string{"": "b", "a/x": "b", "b/x": "b/x", "c": "d", "d": "d", "e": "", "f": ""} {
 		if next, ok := listed.Next(from); next != want || ok != (want != "") {
 			t.Errorf("from %q on, the next name is %q, %v; want %q", from, next, ok, want)
@@ -121,7 +121,7 @@ func TestListed(t *testing.T) {
 }
 
 // A list skips no name that a policy lets the caller list, however the policies overlap.
-func TestListedHidesNothing(t *testing.T) {
+func TestListableRangesHideNothing(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		var list []*policy.Compiled
@@ -133,10 +133,10 @@ func TestListedHidesNothing(t *testing.T) {
 			}
 		}
 		set := policy.NewSet(list...)
-		listed := set.Listed(app(web))
+		listed := set.ListableRanges(appCaller(web))
 		for range 20 {
 			path := secret.Path(rapid.StringMatching(`[abc](/?[abc]){0,4}`).Draw(t, "path"))
-			if set.Decide(app(web), secret.List, path).Allowed && !listed.Has(path) {
+			if set.Decide(appCaller(web), secret.List, path).Allowed && !listed.Has(path) {
 				t.Fatalf("%q is hidden: %+v", path, listed)
 			}
 		}
@@ -145,19 +145,19 @@ func TestListedHidesNothing(t *testing.T) {
 
 // SPIKE matches substrings. A pattern that relies on that must be refused, however the regular
 // expression is written.
-func TestFromWireRefusesWhatIsNotAnchored(t *testing.T) {
+func TestParseSpikePatternRejectsUnanchored(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"a", "^a", "a$", "^a|b$", "^a|^b$", "(^a$)|b", "(?m)^a$", "^(a$)?", "(^)?a$", "^a$|", "", "^a b$", "^" + strings.Repeat("a", 499) + "$"} {
-		if _, err := policy.FromWire("path pattern", text, false); err == nil {
+		if _, err := policy.ParseSpikePattern("path pattern", text, false); err == nil {
 			t.Errorf("%q was accepted", text)
 		}
 	}
 	for _, text := range []string{"^a$", "^a|b$|^c$"[:0] + "^a$|^b$", "^(a|b)$", "(^a$)", "^a/.*$", "^$", `^secrets/db-[0-9]+$`} {
-		if _, err := policy.FromWire("path pattern", text, false); err != nil {
+		if _, err := policy.ParseSpikePattern("path pattern", text, false); err != nil {
 			t.Errorf("%q was refused: %v", text, err)
 		}
 	}
-	if _, err := policy.FromWire("SPIFFE id pattern", `^spiffe://example\.org/workload/.*$`, true); err != nil {
+	if _, err := policy.ParseSpikePattern("SPIFFE id pattern", `^spiffe://example\.org/workload/.*$`, true); err != nil {
 		t.Error(err)
 	}
 }
@@ -167,7 +167,7 @@ func TestAnchoredPatternsMatchWholeNames(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		text := rapid.StringMatching(`[\^$()|ab.*?+]{0,12}`).Draw(t, "pattern")
-		pattern, err := policy.FromWire("path pattern", text, false)
+		pattern, err := policy.ParseSpikePattern("path pattern", text, false)
 		if err != nil {
 			return
 		}
@@ -175,16 +175,16 @@ func TestAnchoredPatternsMatchWholeNames(t *testing.T) {
 		if err != nil {
 			return
 		}
-		set := policy.NewSet(compiled(t, "p", secret.Pattern{Kind: secret.Exact, Text: web}, pattern, secret.Read))
+		set := policy.NewSet(mustCompile(t, "p", secret.Pattern{Kind: secret.Exact, Text: web}, pattern, secret.Read))
 		path := secret.Path(rapid.StringMatching(`[ab]{0,6}`).Draw(t, "path"))
-		if got, want := set.Decide(app(web), secret.Read, path).Allowed, whole.MatchString(string(path)); got != want {
+		if got, want := set.Decide(appCaller(web), secret.Read, path).Allowed, whole.MatchString(string(path)); got != want {
 			t.Fatalf("%q on %q: %v, the whole match says %v", text, path, got, want)
 		}
 	})
 }
 
-// The output of ToWire must have the same meaning when it is read back.
-func TestWireFormMeansTheSame(t *testing.T) {
+// The output of FormatSpikePattern must have the same meaning when it is read back.
+func TestSpikePatternIsEquivalent(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		kind := rapid.SampledFrom([]secret.MatchKind{secret.Exact, secret.Prefix, secret.Glob, secret.Regexp}).Draw(t, "kind")
@@ -194,14 +194,14 @@ func TestWireFormMeansTheSame(t *testing.T) {
 		if err != nil {
 			return
 		}
-		shown, err := policy.FromWire("path pattern", policy.ToWire(original.Path), false)
+		shown, err := policy.ParseSpikePattern("path pattern", policy.FormatSpikePattern(original.Path), false)
 		if err != nil {
-			t.Fatalf("%s %q is shown as %q, which is refused: %v", kind, text, policy.ToWire(original.Path), err)
+			t.Fatalf("%s %q is shown as %q, which is refused: %v", kind, text, policy.FormatSpikePattern(original.Path), err)
 		}
-		again := compiled(t, "p", original.SPIFFEID, shown, secret.Read)
+		again := mustCompile(t, "p", original.SPIFFEID, shown, secret.Read)
 		path := secret.Path(rapid.StringMatching(`[ab./]{0,8}`).Draw(t, "path"))
-		if a, b := policy.NewSet(original).Decide(app(web), secret.Read, path), policy.NewSet(again).Decide(app(web), secret.Read, path); a != b {
-			t.Fatalf("%s %q on %q: %v, its wire form %q: %v", kind, text, path, a, policy.ToWire(original.Path), b)
+		if a, b := policy.NewSet(original).Decide(appCaller(web), secret.Read, path), policy.NewSet(again).Decide(appCaller(web), secret.Read, path); a != b {
+			t.Fatalf("%s %q on %q: %v, its wire form %q: %v", kind, text, path, a, policy.FormatSpikePattern(original.Path), b)
 		}
 	})
 }
@@ -241,14 +241,14 @@ func TestPatternsStaySmall(t *testing.T) {
 		`^\pL{5}$`:                                  true,
 		`^\pL{480}$`:                                false, // took 4 MB
 	} {
-		_, err := policy.Check(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
+		_, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
 			Path: secret.Pattern{Kind: secret.Regexp, Text: text}, Permissions: secret.Read})
 		if ok != (err == nil) {
 			t.Errorf("%.20s…: %v", text, err)
 		}
 	}
 	widest := strings.Repeat("*a", 150)
-	if _, err := policy.Check(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
+	if _, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://example.org/a"},
 		Path: secret.Pattern{Kind: secret.Glob, Text: widest}, Permissions: secret.Read}); err != nil {
 		t.Errorf("a glob with 150 wildcards: %v", err)
 	}
@@ -257,9 +257,9 @@ func TestPatternsStaySmall(t *testing.T) {
 func TestSetWithIsACopy(t *testing.T) {
 	t.Parallel()
 	any := secret.Pattern{Kind: secret.Glob, Text: "**"}
-	a := policy.NewSet(compiled(t, "a", any, any, secret.Read))
+	a := policy.NewSet(mustCompile(t, "a", any, any, secret.Read))
 	b := a.With(nil, []string{"a"})
-	if !a.Decide(app(web), secret.Read, "x").Allowed || b.Decide(app(web), secret.Read, "x").Allowed {
+	if !a.Decide(appCaller(web), secret.Read, "x").Allowed || b.Decide(appCaller(web), secret.Read, "x").Allowed {
 		t.Error("dropping a policy changed the old set, or not the new one")
 	}
 }
@@ -269,14 +269,14 @@ func BenchmarkDecide(b *testing.B) {
 	for _, n := range []int{10, 1000, 10000} {
 		var list []*policy.Compiled
 		for i := range n {
-			list = append(list, compiled(b, fmt.Sprintf("p%d", i),
+			list = append(list, mustCompile(b, fmt.Sprintf("p%d", i),
 				secret.Pattern{Kind: secret.Regexp, Text: `^spiffe://example\.org/workload/.*$`},
 				secret.Pattern{Kind: secret.Regexp, Text: fmt.Sprintf("^tenants/t%d/.*$", i)}, secret.Read))
 		}
 		set := policy.NewSet(list...)
 		b.Run(fmt.Sprintf("policies=%d", n), func(b *testing.B) {
 			for b.Loop() {
-				if !set.Decide(app(web), secret.Read, "tenants/t7/db").Allowed {
+				if !set.Decide(appCaller(web), secret.Read, "tenants/t7/db").Allowed {
 					b.Fatal("denied")
 				}
 			}
@@ -289,7 +289,7 @@ func BenchmarkWorstPolicy(b *testing.B) {
 	for _, text := range []string{".{0,480}", "(.{0,30}){15}", strings.Repeat("a?", 200), strings.Repeat(".*a", 120),
 		`\pL{5}`, strings.Repeat(`\pL`, 5), "[acegikmoqsuwy024689]{160}", strings.Repeat("(a|b)", 90), strings.Repeat("(a)", 160)} {
 		p := secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web}, Path: secret.Pattern{Kind: secret.Regexp, Text: text + "!"}, Permissions: secret.Read}
-		steps, err := policy.Check(p)
+		steps, err := policy.Validate(p)
 		if err != nil {
 			b.Error(text, err)
 			continue
@@ -306,7 +306,7 @@ func BenchmarkWorstPolicy(b *testing.B) {
 			runtime.ReadMemStats(&after)
 			set, path := policy.NewSet(copies[:]...), secret.Path(strings.Repeat("a", secret.MaxPathBytes))
 			for b.Loop() {
-				set.Decide(app(web), secret.Read, path)
+				set.Decide(appCaller(web), secret.Read, path)
 			}
 			size := float64(after.HeapAlloc-before.HeapAlloc) / float64(len(copies))
 			b.ReportMetric(float64(steps), "steps")
@@ -336,7 +336,7 @@ func FuzzRegexpMatchesWholeNames(f *testing.F) {
 		if err != nil {
 			return // too large once the anchors are added
 		}
-		got := policy.NewSet(c).Decide(app(web), secret.Read, secret.Path(name)).Allowed
+		got := policy.NewSet(c).Decide(appCaller(web), secret.Read, secret.Path(name)).Allowed
 		// Go's regexp takes an invalid byte for U+FFFD, where a policy compares bytes and may deny. It
 		// also disagrees with itself on whether a surrogate, such as \x{d800}, matches U+FFFD.
 		if strings.ContainsRune(name, utf8.RuneError) && (!got || strings.Contains(text, `\x{`)) {
@@ -345,17 +345,17 @@ func FuzzRegexpMatchesWholeNames(f *testing.F) {
 		if got != whole.MatchString(name) {
 			t.Fatalf("%q on %q: allowed %v", text, name, got)
 		}
-		shown := regexp.MustCompile(policy.ToWire(p.Path))
+		shown := regexp.MustCompile(policy.FormatSpikePattern(p.Path))
 		if shown.MatchString(name) != whole.MatchString(name) {
 			t.Fatalf("%q is shown as %q, which means something else on %q", text, shown, name)
 		}
 	})
 }
 
-func TestPoliciesGoByName(t *testing.T) {
+func TestPoliciesAreKeyedByName(t *testing.T) {
 	t.Parallel()
 	every := secret.Pattern{Kind: secret.Glob, Text: "**"}
-	named := func(name string, p secret.Permission) *policy.Compiled { return compiled(t, name, every, every, p) }
+	named := func(name string, p secret.Permission) *policy.Compiled { return mustCompile(t, name, every, every, p) }
 	s := policy.NewSet(named("c", secret.Read), named("d", secret.Read), named("b", secret.List)).
 		With([]*policy.Compiled{named("c", secret.List), named("a", secret.List)}, []string{"d"})
 	if p, ok := s.Get("c"); !ok || p.Permissions != secret.List {
@@ -367,16 +367,16 @@ func TestPoliciesGoByName(t *testing.T) {
 	if l := s.List(); len(l) != 3 || l[0].Name+l[1].Name+l[2].Name != "abc" {
 		t.Error(l)
 	}
-	if d := s.Decide(app("x"), secret.List, "x"); d.By != "policy a" {
+	if d := s.Decide(appCaller("x"), secret.List, "x"); d.GrantedBy != "policy a" {
 		t.Error(d)
 	}
-	if l := s.Listed(secret.Caller{ID: "x", Role: secret.RoleNexus}); len(l) != 0 {
+	if l := s.ListableRanges(secret.Caller{ID: "x", Role: secret.RoleNexus}); len(l) != 0 {
 		t.Error("policies let a peer list", l)
 	}
 }
 
 // Overlapping patterns add up to their names, and to no others.
-func TestListedIsNoWiderThanThePatterns(t *testing.T) {
+func TestListableRangesAreNoWiderThanPatterns(t *testing.T) {
 	t.Parallel()
 	const all = "a a-b a/b a/c a0 ab abc ac b c"
 	kinds := map[string]secret.MatchKind{"exact": secret.Exact, "prefix": secret.Prefix, "glob": secret.Glob, "regexp": secret.Regexp}
@@ -400,10 +400,10 @@ func TestListedIsNoWiderThanThePatterns(t *testing.T) {
 		var list []*policy.Compiled
 		for i, p := range strings.Fields(patterns) {
 			kind, text, _ := strings.Cut(p, ":")
-			list = append(list, compiled(t, fmt.Sprint("p", i), secret.Pattern{Kind: secret.Exact, Text: web},
+			list = append(list, mustCompile(t, fmt.Sprint("p", i), secret.Pattern{Kind: secret.Exact, Text: web},
 				secret.Pattern{Kind: kinds[kind], Text: text}, secret.List))
 		}
-		listed := policy.NewSet(list...).Listed(app(web))
+		listed := policy.NewSet(list...).ListableRanges(appCaller(web))
 		got := slices.DeleteFunc(strings.Fields(all), func(name string) bool { return !listed.Has(secret.Path(name)) })
 		if strings.Join(got, " ") != want {
 			t.Errorf("%s: %q, want %q", patterns, got, want)
@@ -416,13 +416,13 @@ func TestReasonOfADecisionIsStable(t *testing.T) {
 	t.Parallel()
 	var list []*policy.Compiled
 	for i := range 64 {
-		list = append(list, compiled(t, fmt.Sprintf("p%02d", i), secret.Pattern{Kind: secret.Exact, Text: web},
+		list = append(list, mustCompile(t, fmt.Sprintf("p%02d", i), secret.Pattern{Kind: secret.Exact, Text: web},
 			secret.Pattern{Kind: secret.Prefix, Text: strings.Repeat("a/", max(1, 33-i))}, secret.Read))
 	}
 	for role, by := range map[secret.Role]string{secret.RoleNone: "policy p32", secret.RoleAdmin: "policy p32",
 		secret.RoleLite: "policy p32", secret.RoleSuperuser: "role superuser"} {
 		for _, path := range []string{"a", strings.Repeat("a/", 40) + "a"} {
-			if d := policy.NewSet(list...).Decide(secret.Caller{ID: web, Role: role}, secret.Read, secret.Path(path)); d.By != by {
+			if d := policy.NewSet(list...).Decide(secret.Caller{ID: web, Role: role}, secret.Read, secret.Path(path)); d.GrantedBy != by {
 				t.Errorf("role %q on %s: %+v", role, path, d)
 			}
 		}
@@ -449,13 +449,13 @@ func TestErrorsNameThePatternWithoutQuotingIt(t *testing.T) {
 		{Kind: secret.Regexp, Text: `\Qacme`}: "not a valid", // it would quote the added anchor
 		{Text: "acme"}:                        "kind",
 	} {
-		_, err := policy.Check(secret.Policy{Name: "p", SPIFFEID: bad, Path: good, Permissions: secret.Read})
+		_, err := policy.Validate(secret.Policy{Name: "p", SPIFFEID: bad, Path: good, Permissions: secret.Read})
 		check(err, "SPIFFE id pattern", why)
-		_, err = policy.Check(secret.Policy{Name: "p", SPIFFEID: good, Path: bad, Permissions: secret.Read})
+		_, err = policy.Validate(secret.Policy{Name: "p", SPIFFEID: good, Path: bad, Permissions: secret.Read})
 		check(err, "path pattern", why)
 	}
 	for text, why := range map[string]string{"^acme$": "does not allow", "^spiffe://(acme$": "not a valid", "spiffe://acme": "not anchored"} {
-		_, err := policy.FromWire("id", text, true)
+		_, err := policy.ParseSpikePattern("id", text, true)
 		check(err, "id", why)
 	}
 }
@@ -464,8 +464,8 @@ func TestErrorsNameThePatternWithoutQuotingIt(t *testing.T) {
 func TestAnchoredPatternKeepsItsText(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"^a$", "^a$|^b$", "(^a$)"} {
-		if p, err := policy.FromWire("path", text, false); err != nil || policy.ToWire(p) != text {
-			t.Errorf("%q became %q, %v", text, policy.ToWire(p), err)
+		if p, err := policy.ParseSpikePattern("path", text, false); err != nil || policy.FormatSpikePattern(p) != text {
+			t.Errorf("%q became %q, %v", text, policy.FormatSpikePattern(p), err)
 		}
 	}
 }

@@ -5,12 +5,12 @@
 // setting turns a rehearsal into a cluster that writes to the archive.
 package rehearsal
 
-// first is the lowest incarnation of a rehearsal. A restore or a recovery raises an incarnation by
+// minIncarnation is the lowest incarnation of a rehearsal. A restore or a recovery raises an incarnation by
 // about 2^20 at most, so no other cluster reaches it. JSON readers still get exact numbers in this range.
-const first = 1 << 52
+const minIncarnation = 1 << 52
 
-// Is reports whether an incarnation is that of a rehearsal.
-func Is(incarnation uint64) bool { return incarnation >= first }
+// IsIncarnation reports whether an incarnation is that of a rehearsal.
+func IsIncarnation(incarnation uint64) bool { return incarnation >= minIncarnation }
 
-// Of returns the incarnation for the rehearsal of a restore that would begin the given one.
-func Of(incarnation uint64) uint64 { return incarnation | first }
+// IncarnationFor returns the incarnation for the rehearsal of a restore that would begin the given one.
+func IncarnationFor(incarnation uint64) uint64 { return incarnation | minIncarnation }

@@ -24,71 +24,71 @@ const (
 // Keys offers the operations of the seal, with errors that have the codes of package secret.
 type Keys struct{ *seal.Seal }
 
-func aad(kind Kind, token fsm.Token, version uint64) seal.AAD {
+func recordAAD(kind Kind, token fsm.Token, version uint64) seal.AAD {
 	return seal.AAD{Kind: string(kind), Token: token[:], Version: version}
 }
 
-// purpose returns the purpose of the key that encrypts a kind of record.
-func purpose(kind Kind) seal.Purpose {
+// keyPurposeFor returns the purpose of the key that encrypts a kind of record.
+func keyPurposeFor(kind Kind) seal.Purpose {
 	if kind == KindName || kind == KindQuota {
-		return seal.Path
+		return seal.PurposePath
 	}
-	return seal.Data
+	return seal.PurposeData
 }
 
 func (k Keys) Encrypt(kind Kind, token fsm.Token, version uint64, plaintext []byte) ([]byte, error) {
-	sealed, err := k.Seal.Encrypt(purpose(kind), aad(kind, token, version), plaintext)
-	return sealed, KeyError(err)
+	sealed, err := k.Seal.Encrypt(keyPurposeFor(kind), recordAAD(kind, token, version), plaintext)
+	return sealed, TranslateSealError(err)
 }
 
 func (k Keys) Decrypt(kind Kind, token fsm.Token, version uint64, sealed []byte) ([]byte, error) {
-	plain, err := k.Seal.Decrypt(purpose(kind), aad(kind, token, version), sealed)
-	return plain, KeyError(err)
+	plain, err := k.Seal.Decrypt(keyPurposeFor(kind), recordAAD(kind, token, version), sealed)
+	return plain, TranslateSealError(err)
 }
 
 func (k Keys) Token(kind Kind, name string) (fsm.Token, []byte, error) {
 	token, id, err := k.Seal.Token(string(kind), name)
-	return token, id, KeyError(err)
+	return token, id, TranslateSealError(err)
 }
 
 func (k Keys) DataEpoch() ([]byte, error) {
-	epoch, err := k.Seal.Epoch(seal.Data)
-	return epoch, KeyError(err)
+	epoch, err := k.Seal.Epoch(seal.PurposeData)
+	return epoch, TranslateSealError(err)
 }
 
 func (k Keys) HashPath(path string) (string, error) {
 	hashed, err := k.Seal.HashPath(path)
-	return hashed, KeyError(err)
+	return hashed, TranslateSealError(err)
 }
 
 // HashPaths returns every text that stands for a path in audit records.
 func (k Keys) HashPaths(path string) ([]string, error) {
 	hashes, err := k.Seal.HashPaths(path)
-	return hashes, KeyError(err)
+	return hashes, TranslateSealError(err)
 }
 
 func (k Keys) Fingerprint(parts ...[]byte) ([]byte, error) {
 	print, err := k.Seal.Fingerprint(parts...)
-	return print[:], KeyError(err)
+	return print[:], TranslateSealError(err)
 }
 
-func (k Keys) EncryptWire(plaintext []byte) ([]byte, []byte, error) {
-	nonce, ciphertext, err := k.Seal.EncryptWire(plaintext)
-	return nonce[:], ciphertext, KeyError(err)
+func (k Keys) EncryptMessage(plaintext []byte) ([]byte, []byte, error) {
+	nonce, ciphertext, err := k.Seal.EncryptDetached(plaintext)
+	return nonce[:], ciphertext, TranslateSealError(err)
 }
 
-func (k Keys) DecryptWire(nonce, ciphertext []byte) ([]byte, error) {
-	plain, err := k.Seal.DecryptWire(nonce, ciphertext)
-	if errors.Is(err, seal.ErrOpen) || errors.Is(err, seal.ErrTooLarge) {
-		return nil, errUnopened
+func (k Keys) DecryptMessage(nonce, ciphertext []byte) ([]byte, error) {
+	plain, err := k.Seal.DecryptDetached(nonce, ciphertext)
+	if errors.Is(err, seal.ErrDecrypt) || errors.Is(err, seal.ErrTooLarge) {
+		return nil, errDecryptFailed
 	}
-	return plain, KeyError(err)
+	return plain, TranslateSealError(err)
 }
 
-var errUnopened = &secret.Error{Code: secret.CodeUndecrypted, Message: "the ciphertext does not open here"}
+var errDecryptFailed = &secret.Error{Code: secret.CodeDecryptFailed, Message: "the ciphertext does not open here"}
 
-// KeyError returns the error that callers get for an error of the seal.
-func KeyError(err error) error {
+// TranslateSealError returns the error that callers get for an error of the seal.
+func TranslateSealError(err error) error {
 	switch {
 	case err == nil:
 		return nil
@@ -103,63 +103,63 @@ func KeyError(err error) error {
 
 func (k Keys) EncryptStream(dst io.Writer) (io.WriteCloser, error) {
 	w, err := k.Seal.EncryptStream(dst)
-	return sealedWriter{w}, streamError(err)
+	return encryptingWriter{w}, translateStreamError(err)
 }
 
 func (k Keys) DecryptStream(src io.Reader) (io.Reader, error) {
 	r, err := k.Seal.DecryptStream(src)
-	return openedReader{r}, streamError(err)
+	return decryptingReader{r}, translateStreamError(err)
 }
 
-type sealedWriter struct{ io.WriteCloser }
+type encryptingWriter struct{ io.WriteCloser }
 
-func (w sealedWriter) Write(p []byte) (int, error) {
+func (w encryptingWriter) Write(p []byte) (int, error) {
 	n, err := w.WriteCloser.Write(p)
-	return n, streamError(err)
+	return n, translateStreamError(err)
 }
 
-func (w sealedWriter) Close() error { return streamError(w.WriteCloser.Close()) }
+func (w encryptingWriter) Close() error { return translateStreamError(w.WriteCloser.Close()) }
 
-type openedReader struct{ io.Reader }
+type decryptingReader struct{ io.Reader }
 
-func (r openedReader) Read(p []byte) (int, error) {
+func (r decryptingReader) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
-	return n, streamError(err)
+	return n, translateStreamError(err)
 }
 
-// streamError translates errors of the seal. It returns errors of the other side of a stream
+// translateStreamError translates errors of the seal. It returns errors of the other side of a stream
 // unchanged.
-func streamError(err error) error {
+func translateStreamError(err error) error {
 	switch {
-	case errors.Is(err, seal.ErrOpen):
-		return errUnopened
+	case errors.Is(err, seal.ErrDecrypt):
+		return errDecryptFailed
 	case errors.Is(err, seal.ErrSealed), errors.Is(err, seal.ErrTooLarge):
-		return KeyError(err)
+		return TranslateSealError(err)
 	}
 	return err
 }
 
-// KeyringError returns the error that callers get for a failed change of the keyring, such as a
+// TranslateKeyringError returns the error that callers get for a failed change of the keyring, such as a
 // rotation or a rekey.
-func KeyringError(err error) error {
+func TranslateKeyringError(err error) error {
 	conflict := func(reason, message string) error {
 		return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Message: message, Reason: reason, Cause: err}
 	}
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(err, seal.ErrPurpose):
+	case errors.Is(err, seal.ErrNoKeyForPurpose):
 		return secret.Invalid("purposes", "can be rotated: archive, audit-path, cipher, data; path and token-mac live as long as the cluster")
-	case errors.Is(err, seal.ErrPending):
+	case errors.Is(err, seal.ErrShareSetPending):
 		return conflict("share_set_pending", "a share set is pending; let the initialisation or rekey come to its end, run it again, or cancel it: 'spikectl key rekey --cancel'")
 	case errors.Is(err, seal.ErrSuperseded):
 		return conflict("keyring_moved", "other changes of the keyring came first, and this one was not made; ask again")
 	case errors.Is(err, seal.ErrStaleState):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is changing to the new root key; ask again, or another peer", Cause: err}
-	case errors.Is(err, seal.ErrNotInitialised):
+	case errors.Is(err, seal.ErrNotInitialized):
 		return secret.Errorf(secret.CodeUnavailable, "the cluster was never initialised; it has no keys to rotate")
 	case errors.Is(err, seal.ErrSealed), errors.Is(err, seal.ErrOperatorSealed), errors.Is(err, seal.ErrTooLarge):
-		return KeyError(err)
+		return TranslateSealError(err)
 	}
-	return Unavailable(err)
+	return WrapUnavailable(err)
 }

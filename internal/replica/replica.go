@@ -24,7 +24,7 @@ import (
 )
 
 // Log is the replicated log. Its errors are *secret.Error. CodeUnavailable and CodeOverloaded mean
-// that the command was certainly not proposed. CodeUnknown means that it may or may not take
+// that the command was certainly not proposed. CodeOutcomeUnknown means that it may or may not take
 // effect. All calls end with their context.
 type Log interface {
 	// Propose returns the state machine's result when the command is durable on a quorum and the
@@ -33,16 +33,16 @@ type Log interface {
 	// WaitRead returns an index that this peer has applied. It covers everything that any peer
 	// acknowledged before the call.
 	WaitRead(ctx context.Context) (index uint64, err error)
-	// Leads reports whether this peer is the leader, as far as it knows.
-	Leads() bool
+	// IsLeader reports whether this peer is the leader, as far as it knows.
+	IsLeader() bool
 }
 
 // Replica is this peer's copy of the state. It is safe for concurrent use.
 type Replica struct {
 	Log
-	machine *fsm.Machine
-	now     func() time.Time
-	current atomic.Bool
+	machine   *fsm.Machine
+	now       func() time.Time
+	hasSynced atomic.Bool
 }
 
 // New returns a Replica for a log and its state machine. now is the clock for the times of
@@ -54,23 +54,23 @@ func New(log Log, machine *fsm.Machine, now func() time.Time) *Replica {
 // View returns the newest state that this peer has applied.
 func (r *Replica) View() *fsm.View { return r.machine.View() }
 
-// Fresh returns a state that includes everything that was acknowledged before the call.
-func (r *Replica) Fresh(ctx context.Context) (*fsm.View, error) {
+// LinearizableView returns a state that includes everything that was acknowledged before the call.
+func (r *Replica) LinearizableView(ctx context.Context) (*fsm.View, error) {
 	if _, err := r.WaitRead(ctx); err != nil {
 		return nil, err
 	}
 	view := r.View()
-	if view.Founded() {
-		r.current.Store(true)
+	if view.IsBootstrapped() {
+		r.hasSynced.Store(true)
 	}
 	return view, nil
 }
 
-// Current reports whether this peer has confirmed its state with a majority since it started.
-func (r *Replica) Current() bool { return r.current.Load() }
+// HasSynced reports whether this peer has confirmed its state with a majority since it started.
+func (r *Replica) HasSynced() bool { return r.hasSynced.Load() }
 
-// Command sends a command through the log and returns its result.
-func (r *Replica) Command(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
+// ProposeCommand sends a command through the log and returns its result.
+func (r *Replica) ProposeCommand(ctx context.Context, command *fsmpb.Command) (*fsmpb.Result, error) {
 	command.TimeUnixNano = r.now().UnixNano()
 	encoded, err := fsm.Encode(command)
 	if err != nil {
@@ -82,14 +82,14 @@ func (r *Replica) Command(ctx context.Context, command *fsmpb.Command) (*fsmpb.R
 	}
 	result := &fsmpb.Result{}
 	if err := proto.Unmarshal(answer, result); err != nil { // the command may have been applied
-		return nil, &secret.Error{Code: secret.CodeUnknown, Message: "the leader's answer is not understood; are all peers of one release?", Cause: err}
+		return nil, &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the leader's answer is not understood; are all peers of one release?", Cause: err}
 	}
 	return result, nil
 }
 
-// Unavailable returns err unchanged if it has a code. Otherwise it returns an error that says that
+// WrapUnavailable returns err unchanged if it has a code. Otherwise it returns an error that says that
 // the fault is temporary.
-func Unavailable(err error) error {
+func WrapUnavailable(err error) error {
 	if err == nil || errors.As(err, new(*secret.Error)) {
 		return err
 	}

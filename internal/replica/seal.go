@@ -9,15 +9,15 @@ import (
 // SealState returns the part of a view that package seal needs.
 func SealState(view *fsm.View) seal.State {
 	id, incarnation := view.Cluster()
-	st := SealStateOf(view.Seal(), id, incarnation)
+	st := SealStateFromProto(view.Seal(), id, incarnation)
 	st.Index = view.Index()
 	return st
 }
 
-// SealStateOf is SealState for a state of the seal from another source, such as an archive.
-func SealStateOf(pb *fsmpb.SealState, id []byte, incarnation uint64) seal.State {
+// SealStateFromProto is SealState for a state of the seal from another source, such as an archive.
+func SealStateFromProto(pb *fsmpb.SealState, id []byte, incarnation uint64) seal.State {
 	st := seal.State{Keyring: pb.Keyring, Sealed: pb.Sealed, Generation: pb.Generation,
-		Committed: shareSet(pb.Committed), Pending: shareSet(pb.Pending), RecoveryWritten: pb.RecoveryIndex != 0}
+		Committed: shareSetFromProto(pb.Committed), Pending: shareSetFromProto(pb.Pending), RecoveryWritten: pb.RecoveryIndex != 0}
 	copy(st.Cluster.ID[:], id)
 	st.Cluster.Incarnation = incarnation
 	for _, e := range pb.Epochs {
@@ -26,7 +26,7 @@ func SealStateOf(pb *fsmpb.SealState, id []byte, incarnation uint64) seal.State 
 	return st
 }
 
-func shareSet(pb *fsmpb.ShareSet) *seal.ShareSet {
+func shareSetFromProto(pb *fsmpb.ShareSet) *seal.ShareSet {
 	if pb == nil {
 		return nil
 	}
@@ -38,14 +38,14 @@ func shareSet(pb *fsmpb.ShareSet) *seal.ShareSet {
 	return set
 }
 
-// Epochs converts the current keys to the form in commands.
-func Epochs(epochs []seal.Epoch) (list []*fsmpb.Epoch) {
+// EpochsToProto converts the current keys to the form in commands.
+func EpochsToProto(epochs []seal.Epoch) (list []*fsmpb.Epoch) {
 	for _, e := range epochs {
 		list = append(list, &fsmpb.Epoch{Purpose: string(e.Purpose), Id: e.ID})
 	}
 	return list
 }
 
-// Basis makes the state machine refuse a command if an operator sealed or unsealed the cluster
+// SealBasis makes the state machine refuse a command if an operator sealed or unsealed the cluster
 // since the given generation.
-func Basis(generation uint64) *fsmpb.Basis { return &fsmpb.Basis{SealGeneration: &generation} }
+func SealBasis(generation uint64) *fsmpb.Basis { return &fsmpb.Basis{SealGeneration: &generation} }

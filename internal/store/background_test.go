@@ -19,7 +19,7 @@ func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const secrets = max(100, store.MaxOperations) + 1
-		w := furnished(t)
+		w := newPopulatedFixture(t)
 		for i := range secrets {
 			path := fmt.Sprint("n/", i)
 			wantCode(t, errOf(w.PutMetadata(ctx, su, path, store.MetadataChange{DeleteAfter: ptr(time.Second)})), "")
@@ -28,8 +28,8 @@ func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 		w.log.before = func(*fsmpb.Command) { w.log.noRead = errDisk } // PutQuota cannot count
 		wantCode(t, errOf(w.PutQuota(ctx, su, store.Quota{Prefix: "n", MaxSecrets: 1})), "")
 		w.log.noRead = nil
-		misled := w.other(func(c *store.Config) { c.Log = &answering{w.log, []byte{0xff}} })
-		wantCode(t, misled.CountQuotas(ctx), secret.CodeConflict)
+		misled := w.newPeerStore(func(c *store.Config) { c.Log = &fixedResultLog{w.log, []byte{0xff}} })
+		wantCode(t, misled.AssignQuotas(ctx), secret.CodeConflict)
 
 		var proposals atomic.Int32
 		w.log.fail = func() (bool, error) {
@@ -41,7 +41,7 @@ func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 		began := time.Now()
 		leads := func() bool { return time.Since(began) > time.Second }
 		go w.RunExpiry(t.Context(), leads)
-		go w.RunQuotas(t.Context(), leads)
+		go w.RunQuotaAssignment(t.Context(), leads)
 		for _, want := range []uint64{0, 0, secrets} {
 			<-time.After(time.Second)
 			synctest.Wait()
@@ -61,7 +61,7 @@ func TestLeaderCatchesUpAfterAFailure(t *testing.T) {
 // A waiting watch keeps up with changes elsewhere, and the feed may forget them meanwhile.
 func TestWaitingWatchKeepsUp(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	index := store.WaitDuring(w.Store, "a", func() { wantCode(t, errOf(w.PutSecret(ctx, su, "b", values("1"), nil)), "") })
 	if index != w.Index() {
 		t.Errorf("the watch is at %d of %d", index, w.Index())
@@ -71,8 +71,8 @@ func TestWaitingWatchKeepsUp(t *testing.T) {
 // The secret is purged while its deletion is in flight.
 func TestSecretThatVanishesIsNotFound(t *testing.T) {
 	t.Parallel()
-	w := furnished(t)
-	other := w.other()
+	w := newPopulatedFixture(t)
+	other := w.newPeerStore()
 	w.log.before = func(*fsmpb.Command) { wantCode(t, errOf(other.PurgeSecret(ctx, su, "a")), "") }
 	_, during := w.DeleteVersions(ctx, su, "a", nil)
 	_, after := w.DeleteVersions(ctx, su, "a", nil)

@@ -18,7 +18,7 @@ type Consistency uint8
 const (
 	// Linearizable: the state includes everything acknowledged by any peer before the request.
 	Linearizable Consistency = iota
-	// AtIndex: the data and the policies are at least as new as Request.Token. The read asks no
+	// AtIndex: the data and the policies are at least as new as Request.IndexToken. The read asks no
 	// other peer. It is refused unless the setting index_reads is on. A negative answer (denied,
 	// not found) is linearizable nevertheless.
 	AtIndex
@@ -28,29 +28,29 @@ const (
 // (8), and a MAC over these fields (32). It needs no term: within one incarnation, a committed
 // index always means the same entry.
 const (
-	tokenFormat = 1
-	tokenBody   = 1 + 16 + 8 + 8
-	tokenSize   = tokenBody + 32
+	tokenFormat   = 1
+	tokenBodySize = 1 + 16 + 8 + 8
+	tokenSize     = tokenBodySize + 32
 )
 
-// indexWait is the longest wait for this peer to reach the index of a token.
-const indexWait = 2 * time.Second
+// indexWaitTimeout is the longest wait for this peer to reach the index of a token.
+const indexWaitTimeout = 2 * time.Second
 
-// Token returns a token for an answer at this index, or for the newest publication if index is
+// IndexToken returns a token for an answer at this index, or for the newest publication if index is
 // 0. It returns "" while this peer has no keys.
-func (s *Store) Token(index uint64) string {
-	p := s.public.Load()
+func (s *Store) IndexToken(index uint64) string {
+	p := s.state.Load()
 	if p == nil {
 		return ""
 	}
 	if index == 0 {
 		index = p.view.Index()
 	}
-	id, incarnation := s.cluster(p)
+	id, incarnation := s.clusterIdentity(p)
 	b := make([]byte, 0, tokenSize)
 	b = append(append(b, tokenFormat), id...)
 	b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, incarnation), index)
-	if len(b) != tokenBody {
+	if len(b) != tokenBodySize {
 		return ""
 	}
 	mac, err := s.tokenMAC(b)
@@ -60,10 +60,10 @@ func (s *Store) Token(index uint64) string {
 	return base64.RawURLEncoding.EncodeToString(append(b, mac...))
 }
 
-// cluster returns the id and the incarnation that valid tokens carry. The loss of a majority
+// clusterIdentity returns the id and the incarnation that valid tokens carry. The loss of a majority
 // may lose entries that tokens refer to, so the recovered cluster has a new incarnation. The
 // replicated state does not know it; Config.Incarnation does.
-func (s *Store) cluster(p *published) (id []byte, incarnation uint64) {
+func (s *Store) clusterIdentity(p *readState) (id []byte, incarnation uint64) {
 	id, incarnation = p.view.Cluster()
 	if s.cfg.Incarnation != nil {
 		incarnation = s.cfg.Incarnation()
@@ -75,53 +75,53 @@ func (s *Store) tokenMAC(body []byte) ([]byte, error) {
 	return s.cfg.Keys.Fingerprint([]byte("index token"), body)
 }
 
-// openToken returns the index of a token that this cluster made in its current incarnation.
-func (s *Store) openToken(p *published, token string) (index uint64, err error) {
+// parseIndexToken returns the index of a token that this cluster made in its current incarnation.
+func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err error) {
 	if len(token) != base64.RawURLEncoding.EncodedLen(tokenSize) {
-		return 0, errToken()
+		return 0, foreignTokenError()
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(token)
 	if err != nil || len(b) != tokenSize { // the decoder skips line breaks
-		return 0, errToken()
+		return 0, foreignTokenError()
 	}
-	mac, err := s.tokenMAC(b[:tokenBody])
+	mac, err := s.tokenMAC(b[:tokenBodySize])
 	if err != nil {
 		return 0, err
 	}
-	id, incarnation := s.cluster(p)
-	if !hmac.Equal(mac, b[tokenBody:]) || b[0] != tokenFormat || string(b[1:17]) != string(id) ||
+	id, incarnation := s.clusterIdentity(p)
+	if !hmac.Equal(mac, b[tokenBodySize:]) || b[0] != tokenFormat || string(b[1:17]) != string(id) ||
 		binary.BigEndian.Uint64(b[17:]) != incarnation {
-		return 0, errToken()
+		return 0, foreignTokenError()
 	}
 	return binary.BigEndian.Uint64(b[25:]), nil
 }
 
-func errToken() error {
+func foreignTokenError() error {
 	return secret.Errorf(secret.CodeForeignToken, "the index token is not one of this cluster as it is now; drop it and read without")
 }
 
-// view returns the publication from which to answer r. fresh reports whether it follows a
+// stateForRead returns the publication from which to answer r. fresh reports whether it follows a
 // read-index round, so that negative answers may rest on it.
-func (s *Store) view(ctx context.Context, r Request) (p *published, fresh bool, err error) {
+func (s *Store) stateForRead(ctx context.Context, r Request) (p *readState, fresh bool, err error) {
 	if r.Consistency != AtIndex {
-		p, err = s.fresh(ctx)
+		p, err = s.linearizableState(ctx)
 		return p, true, err
 	}
-	if p, err = s.current(); err != nil {
+	if p, err = s.localState(); err != nil {
 		return nil, false, err
 	}
-	index, err := s.openToken(p, r.Token)
+	index, err := s.parseIndexToken(p, r.IndexToken)
 	if err != nil {
 		return nil, false, err
 	}
-	if p, err = s.reach(ctx, index); err != nil {
+	if p, err = s.waitForIndex(ctx, index); err != nil {
 		return nil, false, err
 	}
 	if p.view.Settings().IndexReads {
 		return p, false, nil
 	}
 	// The setting may have changed: this peer may be behind.
-	if p, err = s.fresh(ctx); err != nil {
+	if p, err = s.linearizableState(ctx); err != nil {
 		return nil, false, err
 	}
 	if !p.view.Settings().IndexReads {
@@ -132,16 +132,16 @@ func (s *Store) view(ctx context.Context, r Request) (p *published, fresh bool, 
 	return p, true, nil
 }
 
-// reach waits until this peer has published the index.
-func (s *Store) reach(ctx context.Context, index uint64) (*published, error) {
-	ctx, cancel := context.WithTimeout(ctx, indexWait)
+// waitForIndex waits until this peer has published the index.
+func (s *Store) waitForIndex(ctx context.Context, index uint64) (*readState, error) {
+	ctx, cancel := context.WithTimeout(ctx, indexWaitTimeout)
 	defer cancel()
 	for {
-		if p, err := s.current(); err != nil || p.view.Index() >= index {
+		if p, err := s.localState(); err != nil || p.view.Index() >= index {
 			return p, err
 		}
-		moved := s.moved.next()
-		if p, err := s.current(); err != nil || p.view.Index() >= index {
+		moved := s.stateChanged.channel()
+		if p, err := s.localState(); err != nil || p.view.Index() >= index {
 			return p, err
 		}
 		select {
@@ -152,13 +152,13 @@ func (s *Store) reach(ctx context.Context, index uint64) (*published, error) {
 	}
 }
 
-// signal wakes any number of waiters at once.
-type signal struct {
+// broadcaster wakes any number of waiters at once.
+type broadcaster struct {
 	mu sync.Mutex
 	ch chan struct{} // closed by the next fire; nil without waiters
 }
 
-func (g *signal) next() <-chan struct{} {
+func (g *broadcaster) channel() <-chan struct{} {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.ch == nil {
@@ -167,7 +167,7 @@ func (g *signal) next() <-chan struct{} {
 	return g.ch
 }
 
-func (g *signal) fire() {
+func (g *broadcaster) broadcast() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.ch != nil {

@@ -17,26 +17,26 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// behind is a peer with the state of w at its last catchUp.
-type behind struct {
+// laggingPeer is a peer with the state of w at its last catchUp.
+type laggingPeer struct {
 	*store.Store
-	w       *world
+	w       *fixture
 	machine *fsm.Machine
 	log     *fakeLog
 }
 
-func (w *world) behind() *behind {
-	b := &behind{w: w, machine: fsm.New(fsm.Options{})}
+func (w *fixture) newLaggingPeer() *laggingPeer {
+	b := &laggingPeer{w: w, machine: fsm.New(fsm.Options{})}
 	b.log = &fakeLog{machine: b.machine, shared: w.log}
 	b.catchUp()
-	b.Store = store.New(store.Config{Machine: b.machine, Log: b.log, Keys: w.keys, Recorder: w.audit, Logger: slog.New(slog.DiscardHandler)})
+	b.Store = store.New(store.Config{Machine: b.machine, Log: b.log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler)})
 	if err := b.Open(); err != nil {
 		w.t.Fatal(err)
 	}
 	return b
 }
 
-func (b *behind) catchUp() {
+func (b *laggingPeer) catchUp() {
 	var snapshot bytes.Buffer
 	if err := b.w.machine.View().WriteSnapshot(&snapshot); err != nil {
 		b.w.t.Error(err)
@@ -47,11 +47,11 @@ func (b *behind) catchUp() {
 }
 
 func atIndex(r store.Request, token string) store.Request {
-	r.Consistency, r.Token = store.AtIndex, token
+	r.Consistency, r.IndexToken = store.AtIndex, token
 	return r
 }
 
-func (w *world) indexReads(on bool) {
+func (w *fixture) indexReads(on bool) {
 	w.t.Helper()
 	if s, err := w.PutSettings(ctx, su, store.SettingsChange{IndexReads: &on}); err != nil || s.IndexReads != on {
 		w.t.Fatal(s, err)
@@ -62,27 +62,27 @@ func (w *world) indexReads(on bool) {
 // peer. Negative answers are linearizable.
 func TestIndexReads(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("web", "a/", secret.Read)
 	old, err := w.PutSecret(ctx, su, "a/b", values("old"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = w.GetSecret(ctx, atIndex(su, w.Token(0)), "a/b", 0)
+	_, err = w.GetSecret(ctx, atIndex(su, w.IndexToken(0)), "a/b", 0)
 	wantCode(t, err, secret.CodeInvalid)
 	if err.(*secret.Error).Reason != "index_reads_off" {
 		t.Fatalf("%+v", err)
 	}
 	w.indexReads(true)
-	b := w.behind()
+	b := w.newLaggingPeer()
 	b.log.noRead = secret.Errorf(secret.CodeUnavailable, "no leader") // every read-index round fails
 	get := func(r store.Request, path string) (string, error) {
 		v, err := b.GetSecret(ctx, r, path, 0)
 		return string(v.JSON), err
 	}
 	var seen uint64
-	r := atIndex(web, w.Token(old.Index))
-	r.Seen = &seen
+	r := atIndex(web, w.IndexToken(old.Index))
+	r.ResponseIndex = &seen
 	if got, err := get(r, "a/b"); err != nil || got != `{"v":"old"}` || seen < old.Index {
 		t.Fatal(got, err, seen)
 	}
@@ -104,7 +104,7 @@ func TestIndexReads(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	newer := atIndex(web, w.Token(changed.Index))
+	newer := atIndex(web, w.IndexToken(changed.Index))
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer cancel()
 	_, err = b.GetSecret(short, newer, "a/b", 0)
@@ -127,7 +127,7 @@ func TestIndexReads(t *testing.T) {
 	if _, err := get(newer, "a/b"); err != nil {
 		t.Fatal(err)
 	}
-	revoked := w.Token(0)
+	revoked := w.IndexToken(0)
 	b.catchUp()
 	_, err = get(atIndex(web, revoked), "a/b")
 	wantCode(t, err, secret.CodeDenied)
@@ -136,16 +136,16 @@ func TestIndexReads(t *testing.T) {
 
 	w.indexReads(false)
 	b.catchUp()
-	_, err = get(atIndex(su, w.Token(0)), "a/b")
+	_, err = get(atIndex(su, w.IndexToken(0)), "a/b")
 	wantCode(t, err, secret.CodeInvalid)
 }
 
 func TestForeignTokens(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.indexReads(true)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
-	good := w.Token(0)
+	good := w.IndexToken(0)
 	if _, err := w.GetSecret(ctx, atIndex(su, good), "a/b", 0); err != nil {
 		t.Fatal(err)
 	}
@@ -167,7 +167,7 @@ func TestForeignTokens(t *testing.T) {
 
 // tokenOf returns a token made with the same key, for another incarnation. For 0, it is for
 // another cluster.
-func (w *world) tokenOf(incarnation uint64) string {
+func (w *fixture) tokenOf(incarnation uint64) string {
 	id := make16(1)
 	if incarnation == 0 {
 		id, incarnation = make16(9), 1
@@ -175,16 +175,16 @@ func (w *world) tokenOf(incarnation uint64) string {
 	m := fsm.New(fsm.Options{})
 	log := &fakeLog{machine: m}
 	log.must(w.t, &fsmpb.Command{Op: &fsmpb.Command_Found{Found: &fsmpb.Found{ClusterId: id, Incarnation: incarnation}}})
-	s := store.New(store.Config{Machine: m, Log: log, Keys: w.keys, Recorder: w.audit, Logger: slog.New(slog.DiscardHandler)})
+	s := store.New(store.Config{Machine: m, Log: log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler)})
 	if err := s.Open(); err != nil {
 		w.t.Fatal(err)
 	}
-	return s.Token(1)
+	return s.IndexToken(1)
 }
 
 func TestSettings(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	on, limit, small, none := true, uint64(1<<24), uint64(5), uint32(0)
 	w.allow("all", "spike/", secret.Super|secret.Write)
 	for _, r := range []store.Request{web, {Caller: secret.Caller{ID: "spiffe://example.org/op", Role: secret.RoleOperator}}} {
@@ -198,7 +198,7 @@ func TestSettings(t *testing.T) {
 		wantCode(t, err, secret.CodeInvalid)
 	}
 	// Two concurrent changes both take effect: the later one is decided again on the new settings.
-	other := w.other()
+	other := w.newPeerStore()
 	w.log.before = func(*fsmpb.Command) {
 		if _, err := other.PutSettings(ctx, su, store.SettingsChange{StateLimitBytes: &limit}); err != nil {
 			t.Error(err)
@@ -220,25 +220,27 @@ func TestSettings(t *testing.T) {
 // A peer that is behind catches up before it refuses a request.
 func TestStalePeerRefusesNothing(t *testing.T) {
 	t.Parallel()
-	for i, ask := range []func(b *behind, r store.Request) error{
-		func(b *behind, r store.Request) error { return errOf(b.GetMetadata(ctx, r, "a", 0)) },
-		func(b *behind, r store.Request) error { return errOf(b.GetPolicy(ctx, r, "p")) },
-		func(b *behind, r store.Request) error { return errOf(b.DeletePolicy(ctx, r, "p")) },
-		func(b *behind, r store.Request) error { return errOf(b.PutMetadata(ctx, r, "a", custom("k", "v"))) },
-		func(b *behind, r store.Request) error {
-			r.Write = store.WriteID{ID: [16]byte{1}, Index: b.w.Index(), Keyed: true}
+	for i, ask := range []func(b *laggingPeer, r store.Request) error{
+		func(b *laggingPeer, r store.Request) error { return errOf(b.GetMetadata(ctx, r, "a", 0)) },
+		func(b *laggingPeer, r store.Request) error { return errOf(b.GetPolicy(ctx, r, "p")) },
+		func(b *laggingPeer, r store.Request) error { return errOf(b.DeletePolicy(ctx, r, "p")) },
+		func(b *laggingPeer, r store.Request) error {
+			return errOf(b.PutMetadata(ctx, r, "a", custom("k", "v")))
+		},
+		func(b *laggingPeer, r store.Request) error {
+			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: b.w.Index(), IsIdempotencyKey: true}
 			return errOf(b.PutSecret(ctx, r, "b", values("1"), nil))
 		},
 	} {
 		for _, on := range []bool{false, true} {
-			w := newWorld(t)
+			w := newFixture(t)
 			w.indexReads(on)
-			b := w.behind()
+			b := w.newLaggingPeer()
 			b.log.hook(b.catchUp)
 			w.indexReads(true)
 			w.put("a", "1")
 			w.allow("p", "a", secret.Read)
-			if err := ask(b, atIndex(su, b.Token(0))); err != nil || b.log.rounds() != 1 {
+			if err := ask(b, atIndex(su, b.IndexToken(0))); err != nil || b.log.rounds() != 1 {
 				t.Errorf("request %d after %d rounds: %v", i, b.log.rounds(), err)
 			}
 		}
@@ -247,13 +249,13 @@ func TestStalePeerRefusesNothing(t *testing.T) {
 
 func TestPositiveAnswersAtAnIndexNeedNoQuorum(t *testing.T) {
 	t.Parallel()
-	w := furnished(t)
+	w := newPopulatedFixture(t)
 	w.indexReads(true)
 	w.log.noRead = errDisk
-	r := atIndex(su, w.Token(0))
+	r := atIndex(su, w.IndexToken(0))
 	wantCode(t, errors.Join(errOf(w.GetMetadata(ctx, r, "a", 0)), errOf(w.GetPolicy(ctx, r, "p")),
 		errOf(w.List(ctx, r, store.ListQuery{})), errOf(w.ListPolicies(ctx, r))), "")
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index(), Keyed: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index(), IsIdempotencyKey: true}
 	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
 	w.Close() // a sealed peer asks no other either
 	wantCode(t, errOf(w.ListPolicies(ctx, su)), secret.CodeSealed)
@@ -261,18 +263,18 @@ func TestPositiveAnswersAtAnIndexNeedNoQuorum(t *testing.T) {
 
 func TestRecoveryEndsTokensAndWatches(t *testing.T) {
 	t.Parallel()
-	w := furnished(t)
+	w := newPopulatedFixture(t)
 	w.indexReads(true)
-	s := w.other(func(c *store.Config) { c.Incarnation = func() uint64 { return 2 } })
-	if s.Token(0) != s.Token(s.Index()) {
+	s := w.newPeerStore(func(c *store.Config) { c.Incarnation = func() uint64 { return 2 } })
+	if s.IndexToken(0) != s.IndexToken(s.Index()) {
 		t.Error("the token of index 0 is not that of the newest publication")
 	}
-	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, s.Token(0)), "a", 0)), "")
-	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, w.Token(0)), "a", 0)), secret.CodeForeignToken)
-	for code, r := range map[secret.Code]store.Request{secret.CodeForgotten: su, secret.CodeDenied: web} {
-		r.Seen = new(uint64)
-		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code || *r.Seen != s.Index() {
-			t.Errorf("at index %d: %v", *r.Seen, err)
+	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, s.IndexToken(0)), "a", 0)), "")
+	wantCode(t, errOf(s.GetSecret(ctx, atIndex(su, w.IndexToken(0)), "a", 0)), secret.CodeForeignToken)
+	for code, r := range map[secret.Code]store.Request{secret.CodeCompacted: su, secret.CodeDenied: web} {
+		r.ResponseIndex = new(uint64)
+		if _, err := s.Watch(ctx, r, store.WatchQuery{Incarnation: 1}); secret.CodeOf(err) != code || *r.ResponseIndex != s.Index() {
+			t.Errorf("at index %d: %v", *r.ResponseIndex, err)
 		}
 	}
 	if b, err := s.Watch(ctx, su, store.WatchQuery{}); err != nil || b.Incarnation != 2 {

@@ -22,42 +22,42 @@ import (
 // deleted. The deletion comes late if there is no leader, but then there are no reads either.
 // Both setting a deadline and acting on it need a time that a majority of the voters confirms.
 
-// expiring is a live version with a time of deletion.
-type expiring struct {
-	at      int64 // Unix nanoseconds
-	token   fsm.Token
-	version uint64
+// expiryEntry is a live version with a time of deletion.
+type expiryEntry struct {
+	expiresAt int64 // Unix nanoseconds
+	token     fsm.Token
+	version   uint64
 }
 
-func newExpiries() *btree.BTreeG[expiring] {
-	return btree.NewBTreeGOptions(func(a, b expiring) bool {
-		return cmp.Or(cmp.Compare(a.at, b.at), bytes.Compare(a.token[:], b.token[:]), cmp.Compare(a.version, b.version)) < 0
+func newExpiryIndex() *btree.BTreeG[expiryEntry] {
+	return btree.NewBTreeGOptions(func(a, b expiryEntry) bool {
+		return cmp.Or(cmp.Compare(a.expiresAt, b.expiresAt), bytes.Compare(a.token[:], b.token[:]), cmp.Compare(a.version, b.version)) < 0
 	}, btree.Options{NoLocks: true})
 }
 
-// expiries returns the versions of a secret that have a time of deletion. record may be nil.
-func expiries(record *fsmpb.Secret) (list []expiring) {
+// expiryEntries returns the versions of a secret that have a time of deletion. record may be nil.
+func expiryEntries(record *fsmpb.Secret) (list []expiryEntry) {
 	for _, v := range record.GetVersions() {
 		if v.Expires != 0 {
-			list = append(list, expiring{v.Expires, fsm.Token(record.Token), v.Version})
+			list = append(list, expiryEntry{v.Expires, fsm.Token(record.Token), v.Version})
 		}
 	}
 	return list
 }
 
-// expire follows one change of a secret.
-func (o *observer) expire(old, now *fsmpb.Secret) {
-	for _, e := range expiries(old) {
+// updateExpiries follows one change of a secret.
+func (o *statePublisher) updateExpiries(old, now *fsmpb.Secret) {
+	for _, e := range expiryEntries(old) {
 		o.next.expiries.Delete(e)
 	}
-	for _, e := range expiries(now) {
+	for _, e := range expiryEntries(now) {
 		o.next.expiries.Set(e)
 	}
 }
 
-// deadline returns the time of deletion of a version that becomes live now, in Unix nanoseconds. seconds is
+// expiryTime returns the time of deletion of a version that becomes live now, in Unix nanoseconds. seconds is
 // the secret's setting. For 0, the result is 0: never.
-func (s *Store) deadline(ctx context.Context, seconds uint64) (int64, error) {
+func (s *Store) expiryTime(ctx context.Context, seconds uint64) (int64, error) {
 	if seconds == 0 {
 		return 0, nil
 	}
@@ -72,7 +72,7 @@ func (s *Store) deadline(ctx context.Context, seconds uint64) (int64, error) {
 func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
 	for wait.Sleep(ctx, time.Second) {
 		for more := true; more && leads(); {
-			due := s.due()
+			due := s.expiredVersions()
 			if more = len(due) > 0; !more {
 				break
 			}
@@ -84,15 +84,15 @@ func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
 	}
 }
 
-// due returns the expired versions of some secrets, at most as many as fit into a transaction.
-func (s *Store) due() map[fsm.Token][]uint64 {
-	p, now := s.public.Load(), s.cfg.Clock.Now().UnixNano()
+// expiredVersions returns the expired versions of some secrets, at most as many as fit into a transaction.
+func (s *Store) expiredVersions() map[fsm.Token][]uint64 {
+	p, now := s.state.Load(), s.cfg.Clock.Now().UnixNano()
 	if p == nil {
 		return nil
 	}
 	due, count := map[fsm.Token][]uint64{}, 0
-	p.expiries.Scan(func(e expiring) bool {
-		if e.at > now || count == maxVersionsNamed || len(due) == MaxOperations && due[e.token] == nil {
+	p.expiries.Scan(func(e expiryEntry) bool {
+		if e.expiresAt > now || count == maxVersionsPerRequest || len(due) == MaxOperations && due[e.token] == nil {
 			return false
 		}
 		due[e.token] = append(due[e.token], e.version)
@@ -105,7 +105,7 @@ func (s *Store) due() map[fsm.Token][]uint64 {
 // deleteExpired deletes versions on behalf of this peer. If one of the secrets changes meanwhile, it
 // looks again which of them are still due.
 func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) error {
-	p, err := s.current()
+	p, err := s.localState()
 	if err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	var id [12]byte
 	rand.Read(id[:])
 	r := Request{ID: hex.EncodeToString(id[:]), Caller: s.cfg.Self}
-	c := change{op: "secret.expire", again: true, fingerprint: request()}
+	c := writeOp{op: "secret.expire", needsFreshView: true, fingerprint: fingerprintOf()}
 	var tokens []fsm.Token
 	for token := range due {
 		tokens = append(tokens, token)
@@ -124,17 +124,17 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 	slices.SortFunc(tokens, func(a, b fsm.Token) int { return bytes.Compare(a[:], b[:]) })
 	for _, token := range tokens {
 		record, _ := p.view.Secret(token)
-		path, _ := s.nameOf(record) // a version whose name cannot be decrypted expires, too
-		c.acts = append(c.acts, act{op: "secret.expire", object: string(path), role: secret.RoleNexus})
+		path, _ := s.decryptPath(record) // a version whose name cannot be decrypted expires, too
+		c.checks = append(c.checks, accessCheck{op: "secret.expire", object: string(path), requiredRole: secret.RoleNexus})
 	}
-	c.build = func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+	c.build = func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 		tx := &fsmpb.Transaction{}
 		for _, token := range tokens {
 			record, _ := p.view.Secret(token)
 			var numbers []uint64
-			for _, e := range expiries(record) {
+			for _, e := range expiryEntries(record) {
 				// After a purge or a restore, the number may belong to another version.
-				if slices.Contains(due[token], e.version) && e.at <= now.UnixNano() {
+				if slices.Contains(due[token], e.version) && e.expiresAt <= now.UnixNano() {
 					numbers = append(numbers, e.version)
 				}
 			}
@@ -147,7 +147,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 		}
 		return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
 	}
-	if _, err = s.change(ctx, r, c); secret.CodeOf(err) == secret.CodeNotFound {
+	if _, err = s.write(ctx, r, c); secret.CodeOf(err) == secret.CodeNotFound {
 		return nil
 	}
 	return err

@@ -17,7 +17,7 @@ import (
 // version has the same number, and its own time.
 func TestExpirySparesANewVersionWithTheSameNumber(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	write := func(s *store.Store) {
 		if _, err := s.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: new(time.Hour)}); err != nil {
 			t.Fatal(err)
@@ -26,8 +26,8 @@ func TestExpirySparesANewVersionWithTheSameNumber(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	write(w.other(func(c *store.Config) { c.Now = func() time.Time { return time.Now().Add(-2 * time.Hour) } }))
-	other := w.other()
+	write(w.newPeerStore(func(c *store.Config) { c.Now = func() time.Time { return time.Now().Add(-2 * time.Hour) } }))
+	other := w.newPeerStore()
 	w.log.before = func(*fsmpb.Command) {
 		if _, err := other.PurgeSecret(ctx, su, "a"); err != nil {
 			t.Fatal(err)
@@ -48,16 +48,16 @@ func TestExpirySparesANewVersionWithTheSameNumber(t *testing.T) {
 }
 
 // Each version is deleted at its own time. The records name the peer, the path and a new request.
-func TestExpiryIsPunctualAndOnRecord(t *testing.T) {
+func TestExpiryIsPunctualAndAudited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		for _, after := range []time.Duration{2 * time.Second, time.Second} {
 			wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: &after})), "")
 			w.put("a", "x")
 			w.put("a", "x")
 		}
-		sealed := w.other()
+		sealed := w.newPeerStore()
 		sealed.Close()
 		for _, s := range []*store.Store{w.Store, sealed} {
 			go s.RunExpiry(t.Context(), func() bool { return true })
@@ -70,11 +70,11 @@ func TestExpiryIsPunctualAndOnRecord(t *testing.T) {
 			synctest.Wait()
 			w.wantRecords(n, "secret.expire intent allow", "secret.expire outcome allow ok")
 			a := w.audit.last()
-			got := told(w.watch(su, store.WatchQuery{After: from}))
-			if !slices.Equal(got, []string{want}) || a.Path != path || a.Caller == "" || a.Request == previous {
+			got := describeEvents(w.watch(su, store.WatchQuery{After: from}))
+			if !slices.Equal(got, []string{want}) || a.Path != path || a.Caller == "" || a.RequestID == previous {
 				t.Errorf("%q, %+v", got, a)
 			}
-			previous = a.Request
+			previous = a.RequestID
 		}
 	})
 }
@@ -82,7 +82,7 @@ func TestExpiryIsPunctualAndOnRecord(t *testing.T) {
 func TestUndeletedVersionExpiresAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: new(time.Minute)})), "")
 		w.put("a", "x")
 		go w.RunExpiry(t.Context(), func() bool { return true })
@@ -96,22 +96,22 @@ func TestUndeletedVersionExpiresAgain(t *testing.T) {
 	})
 }
 
-// unconfirmed is a clock that is a year ahead, and that no majority confirms.
-type unconfirmed struct{}
+// noQuorumClock is a clock that is a year ahead, and that no majority confirms.
+type noQuorumClock struct{}
 
-func (unconfirmed) Now() time.Time { return time.Now().AddDate(1, 0, 0) }
-func (unconfirmed) Agreed(context.Context) (time.Time, error) {
+func (noQuorumClock) Now() time.Time { return time.Now().AddDate(1, 0, 0) }
+func (noQuorumClock) Agreed(context.Context) (time.Time, error) {
 	return time.Time{}, clock.ErrNoMajority
 }
 
 func TestDeadlinesNeedAMajority(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		wantCode(t, errOf(w.PutMetadata(ctx, su, "a", store.MetadataChange{DeleteAfter: new(time.Hour)})), "")
 		w.put("a", "x")
-		s := w.other(func(c *store.Config) {
-			c.Clock = unconfirmed{}
+		s := w.newPeerStore(func(c *store.Config) {
+			c.Clock = noQuorumClock{}
 			c.Self = secret.Caller{ID: "spiffe://example.org/spike/nexus/b", Role: secret.RoleNexus}
 		})
 		go s.RunExpiry(t.Context(), func() bool { return true })

@@ -38,178 +38,178 @@ var eventKinds = map[fsmpb.Operation_Kind]EventKind{fsmpb.Operation_PUT: EventPu
 	fsmpb.Operation_UNDELETE: EventUndeleted, fsmpb.Operation_DESTROY: EventDestroyed, fsmpb.Operation_PURGE: EventPurged, fsmpb.Operation_CONFIGURE: EventMetadata}
 
 // Bounds of the events that a peer keeps. At 5,000 writes a second, these are the events of 13
-// s. While old events are dropped, the memory in use may be twice feedBytes.
+// s. While old events are dropped, the memory in use may be twice maxFeedBytes.
 const (
-	feedEvents = 1 << 16
-	feedBytes  = 16 << 20
+	maxFeedEvents = 1 << 16
+	maxFeedBytes  = 16 << 20
 )
 
-// feed holds the newest events of one peer. It is part of a publication, so a copy never
+// eventFeed holds the newest events of one peer. It is part of a publication, so a copy never
 // changes. All copies share one array. The observer appends behind the part that the copies
 // see. When the array is full, it continues in a new one.
-type feed struct {
-	events []Event // sorted by index; events of one entry in the order of its commands
-	floor  uint64  // every event after this index is in events
-	bytes  int
+type eventFeed struct {
+	events         []Event // sorted by index; events of one entry in the order of its commands
+	compactedIndex uint64  // every event after this index is in events
+	bytes          int
 }
 
 func (e *Event) size() int { return 96 + len(e.Path) + 8*len(e.Versions) }
 
 // add appends the events of one entry, and drops the oldest events if a bound is exceeded. If
 // an entry lost some of its events, the rest are at the floor, where no watch reads.
-func (f *feed) add(entry []Event) {
+func (f *eventFeed) add(entry []Event) {
 	for i := range entry {
 		f.bytes += entry[i].size()
 	}
 	f.events = append(f.events, entry...)
-	for len(f.events) > feedEvents || f.bytes > feedBytes {
-		f.floor = f.events[0].Index
+	for len(f.events) > maxFeedEvents || f.bytes > maxFeedBytes {
+		f.compactedIndex = f.events[0].Index
 		f.bytes -= f.events[0].size()
 		f.events = f.events[1:]
 	}
 }
 
-// after returns the events after an index.
-func (f *feed) after(index uint64) []Event {
+// eventsAfter returns the events after an index.
+func (f *eventFeed) eventsAfter(index uint64) []Event {
 	return f.events[sort.Search(len(f.events), func(i int) bool { return f.events[i].Index > index }):]
 }
 
-// events returns the events of one entry. It omits secrets whose names cannot be decrypted.
+// eventsFromDelta returns the events of one entry. It omits secrets whose names cannot be decrypted.
 // Lists omit them too.
-func (o *observer) events(d fsm.Delta) (entry []Event) {
-	for _, a := range d.Acts {
+func (o *statePublisher) eventsFromDelta(d fsm.Delta) (entry []Event) {
+	for _, a := range d.Events {
 		plain, err := o.store.cfg.Keys.Decrypt(replica.KindName, fsm.Token(a.Secret.Token), 0, a.Secret.Name)
 		if err != nil {
 			continue
 		}
-		entry = append(entry, Event{d.View.Index(), instant(a.Time), eventKinds[a.Kind], secret.Path(plain), numbered(a.Versions)})
+		entry = append(entry, Event{d.View.Index(), timeFromUnixNano(a.Time), eventKinds[a.Kind], secret.Path(plain), toVersions(a.Versions)})
 	}
 	return entry
 }
 
-// scope is the subject of a watch: one path, or all paths that begin with a prefix.
-type scope struct {
-	text   string
-	prefix bool
+// watchScope is the subject of a watch: one path, or all paths that begin with a prefix.
+type watchScope struct {
+	text     string
+	isPrefix bool
 }
 
-func (s scope) covers(path secret.Path) bool {
-	if s.prefix {
+func (s watchScope) covers(path secret.Path) bool {
+	if s.isPrefix {
 		return strings.HasPrefix(string(path), s.text)
 	}
 	return string(path) == s.text
 }
 
-// watchers holds the watches that wait for a change.
-type watchers struct {
-	mu      sync.Mutex // guards the fields below
-	scanned uint64     // index of the last publication that tell was called for
-	waiting map[scope]map[*waiter]struct{}
-	lengths map[int]int // length of a prefix → number of prefixes of this length in waiting
+// watchRegistry holds the watches that wait for a change.
+type watchRegistry struct {
+	mu            sync.Mutex // guards the fields below
+	notifiedIndex uint64     // index of the last publication that tell was called for
+	waiting       map[watchScope]map[*waiter]struct{}
+	prefixLengths map[int]int // length of a prefix → number of prefixes of this length in waiting
 }
 
 // waiter is one waiting watch. watchers.mu guards from and hit.
 type waiter struct {
-	scope
-	may   func(secret.Path) bool // whether the watch may show changes of a path in scope; quick
-	woken chan struct{}          // closed when hit is set
-	from  uint64                 // index up to which there is nothing to show
-	hit   uint64                 // first index at which there may be something to show; 0: none
+	watchScope
+	maySee       func(secret.Path) bool // whether the watch may show changes of a path in scope; quick
+	woken        chan struct{}          // closed when hit is set
+	seenIndex    uint64                 // index up to which there is nothing to show
+	wokenAtIndex uint64                 // first index at which there may be something to show; 0: none
 }
 
-// wait adds a waiter that has seen every change up to p. If something has changed since p, it
+// addWaiter adds a waiter that has seen every change up to p. If something has changed since p, it
 // adds none and returns ok as false. The caller must then look again.
-func (s *Store) wait(sc scope, may func(secret.Path) bool, p *published) (w *waiter, ok bool) {
+func (s *Store) addWaiter(sc watchScope, may func(secret.Path) bool, p *readState) (w *waiter, ok bool) {
 	g := &s.watchers
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	// A view published from now on is reported to the waiters after this function releases the
 	// lock.
-	now := s.public.Load()
-	if now == nil || now.view.PolicyRevision() != p.view.PolicyRevision() || now.feed.floor > p.view.Index() {
+	now := s.state.Load()
+	if now == nil || now.view.PolicyRevision() != p.view.PolicyRevision() || now.feed.compactedIndex > p.view.Index() {
 		return nil, false
 	}
-	for _, e := range now.feed.after(p.view.Index()) {
+	for _, e := range now.feed.eventsAfter(p.view.Index()) {
 		if sc.covers(e.Path) && may(e.Path) {
 			return nil, false
 		}
 	}
-	w = &waiter{scope: sc, may: may, woken: make(chan struct{}), from: now.view.Index()}
+	w = &waiter{watchScope: sc, maySee: may, woken: make(chan struct{}), seenIndex: now.view.Index()}
 	if g.waiting == nil {
-		g.waiting, g.lengths = map[scope]map[*waiter]struct{}{}, map[int]int{}
+		g.waiting, g.prefixLengths = map[watchScope]map[*waiter]struct{}{}, map[int]int{}
 	}
 	if g.waiting[sc] == nil {
 		g.waiting[sc] = map[*waiter]struct{}{}
-		if sc.prefix {
-			g.lengths[len(sc.text)]++
+		if sc.isPrefix {
+			g.prefixLengths[len(sc.text)]++
 		}
 	}
 	g.waiting[sc][w] = struct{}{}
 	return w, true
 }
 
-// leave removes a waiter. It returns the index up to which there is nothing to show.
-func (g *watchers) leave(w *waiter) uint64 {
+// removeWaiter removes a waiter. It returns the index up to which there is nothing to show.
+func (g *watchRegistry) removeWaiter(w *waiter) uint64 {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	delete(g.waiting[w.scope], w)
-	if len(g.waiting[w.scope]) == 0 {
-		delete(g.waiting, w.scope)
-		if n := len(w.text); w.prefix {
-			if g.lengths[n]--; g.lengths[n] == 0 {
-				delete(g.lengths, n)
+	delete(g.waiting[w.watchScope], w)
+	if len(g.waiting[w.watchScope]) == 0 {
+		delete(g.waiting, w.watchScope)
+		if n := len(w.text); w.isPrefix {
+			if g.prefixLengths[n]--; g.prefixLengths[n] == 0 {
+				delete(g.prefixLengths, n)
 			}
 		}
 	}
-	if w.hit > 0 {
-		return max(w.from, w.hit-1)
+	if w.wokenAtIndex > 0 {
+		return max(w.seenIndex, w.wokenAtIndex-1)
 	}
-	return max(w.from, g.scanned)
+	return max(w.seenIndex, g.notifiedIndex)
 }
 
-// tell wakes the waiters for the events of the publication at index. Its cost grows with the
+// notify wakes the waiters for the events of the publication at index. Its cost grows with the
 // events, the distinct lengths of prefixes and the waiters of their scopes, not with all waiters.
-func (g *watchers) tell(index uint64, events []Event) {
+func (g *watchRegistry) notify(index uint64, events []Event) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.scanned = index
+	g.notifiedIndex = index
 	if len(g.waiting) == 0 {
 		return
 	}
 	for _, e := range events {
-		g.wake(scope{string(e.Path), false}, e.Path, index)
-		for n := range g.lengths {
+		g.wakeScope(watchScope{string(e.Path), false}, e.Path, index)
+		for n := range g.prefixLengths {
 			if n <= len(e.Path) {
-				g.wake(scope{string(e.Path[:n]), true}, e.Path, index)
+				g.wakeScope(watchScope{string(e.Path[:n]), true}, e.Path, index)
 			}
 		}
 	}
 }
 
-// wake wakes the waiters of one scope that may show changes of path. The caller holds g.mu.
-func (g *watchers) wake(sc scope, path secret.Path, index uint64) {
+// wakeScope wakes the waiters of one scope that may show changes of path. The caller holds g.mu.
+func (g *watchRegistry) wakeScope(sc watchScope, path secret.Path, index uint64) {
 	for w := range g.waiting[sc] {
-		if w.hit == 0 && w.may(path) {
+		if w.wokenAtIndex == 0 && w.maySee(path) {
 			w.wake(index)
 		}
 	}
 }
 
-// tellAll wakes every waiter, because the rights have changed, or because the changes after the last
+// notifyAll wakes every waiter, because the rights have changed, or because the changes after the last
 // publication are not reported to the waiters.
-func (g *watchers) tellAll() {
+func (g *watchRegistry) notifyAll() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, set := range g.waiting {
 		for w := range set {
-			if w.hit == 0 {
-				w.wake(g.scanned + 1)
+			if w.wokenAtIndex == 0 {
+				w.wake(g.notifiedIndex + 1)
 			}
 		}
 	}
 }
 
 func (w *waiter) wake(index uint64) {
-	w.hit = index
+	w.wokenAtIndex = index
 	close(w.woken)
 }

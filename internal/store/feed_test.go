@@ -22,15 +22,15 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// told returns the events of a batch as "kind path versions", in order.
-func told(b store.Batch) (list []string) {
+// describeEvents returns the events of a batch as "kind path versions", in order.
+func describeEvents(b store.WatchBatch) (list []string) {
 	for _, e := range b.Events {
 		list = append(list, fmt.Sprintf("%s %s %v", e.Kind, e.Path, e.Versions))
 	}
 	return list
 }
 
-func (w *world) put(path, value string) uint64 {
+func (w *fixture) put(path, value string) uint64 {
 	w.t.Helper()
 	c, err := w.PutSecret(ctx, su, path, values(value), nil)
 	if err != nil {
@@ -39,7 +39,7 @@ func (w *world) put(path, value string) uint64 {
 	return c.Index
 }
 
-func (w *world) watch(r store.Request, q store.WatchQuery) store.Batch {
+func (w *fixture) watch(r store.Request, q store.WatchQuery) store.WatchBatch {
 	w.t.Helper()
 	b, err := w.Watch(ctx, r, q)
 	if err != nil {
@@ -48,19 +48,19 @@ func (w *world) watch(r store.Request, q store.WatchQuery) store.Batch {
 	return b
 }
 
-// waiting starts a watch and returns once it waits. The returned function waits for the result.
-func (w *world) waiting(r store.Request, q store.WatchQuery) func() (store.Batch, error) {
+// startWatch starts a watch and returns once it waits. The returned function waits for the result.
+func (w *fixture) startWatch(r store.Request, q store.WatchQuery) func() (store.WatchBatch, error) {
 	w.t.Helper()
 	q.Wait = store.MaxWatchWait
-	before := store.Waiting(w.Store)
-	var b store.Batch
+	before := store.WaiterCount(w.Store)
+	var b store.WatchBatch
 	var err error
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		b, err = w.Watch(ctx, r, q)
 	}()
-	for deadline := time.Now().Add(store.MaxWatchWait); store.Waiting(w.Store) == before; time.Sleep(time.Millisecond) { // a poll
+	for deadline := time.Now().Add(store.MaxWatchWait); store.WaiterCount(w.Store) == before; time.Sleep(time.Millisecond) { // a poll
 		if time.Now().After(deadline) {
 			w.t.Fatal("the watch does not wait")
 		}
@@ -70,7 +70,7 @@ func (w *world) waiting(r store.Request, q store.WatchQuery) func() (store.Batch
 		default:
 		}
 	}
-	return func() (store.Batch, error) {
+	return func() (store.WatchBatch, error) {
 		w.t.Helper()
 		select {
 		case <-done:
@@ -83,22 +83,22 @@ func (w *world) waiting(r store.Request, q store.WatchQuery) func() (store.Batch
 
 // Each kind of change is reported with its versions and its index, in order and without values.
 // All changes of a transaction have the same index.
-func TestWatchTellsEveryKind(t *testing.T) {
+func TestWatchReportsEveryEventKind(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	const canary = "canary-value-91c2"
 	from := w.Index()
 	w.put("a/b", canary)
 	w.put("a/b", canary)
 	var last uint64
-	for _, change := range []func() (store.Changed, error){
-		func() (store.Changed, error) { return w.DeleteVersions(ctx, su, "a/b", []secret.Version{2, 1}) },
-		func() (store.Changed, error) { return w.UndeleteVersions(ctx, su, "a/b", []secret.Version{1}) },
-		func() (store.Changed, error) { return w.DestroyVersions(ctx, su, "a/b", []secret.Version{1}) },
-		func() (store.Changed, error) { return w.PurgeSecret(ctx, su, "a/b") },
-		func() (store.Changed, error) {
+	for _, change := range []func() (store.WriteResult, error){
+		func() (store.WriteResult, error) { return w.DeleteVersions(ctx, su, "a/b", []secret.Version{2, 1}) },
+		func() (store.WriteResult, error) { return w.UndeleteVersions(ctx, su, "a/b", []secret.Version{1}) },
+		func() (store.WriteResult, error) { return w.DestroyVersions(ctx, su, "a/b", []secret.Version{1}) },
+		func() (store.WriteResult, error) { return w.PurgeSecret(ctx, su, "a/b") },
+		func() (store.WriteResult, error) {
 			done, err := w.Transact(ctx, su, []store.Op{{Kind: "put", Path: "z/1", Values: values(canary)}, {Kind: "put", Path: "a/c", Values: values(canary)}})
-			return store.Changed{Index: done.Index}, err
+			return store.WriteResult{Index: done.Index}, err
 		},
 	} {
 		c, err := change()
@@ -109,8 +109,8 @@ func TestWatchTellsEveryKind(t *testing.T) {
 	}
 	b := w.watch(su, store.WatchQuery{After: from})
 	want := []string{"put a/b [1]", "put a/b [2]", "deleted a/b [1 2]", "undeleted a/b [1]", "destroyed a/b [1]", "purged a/b []", "put z/1 [1]", "put a/c [1]"}
-	if !reflect.DeepEqual(told(b), want) {
-		t.Errorf("%q", told(b))
+	if !reflect.DeepEqual(describeEvents(b), want) {
+		t.Errorf("%q", describeEvents(b))
 	}
 	if text := fmt.Sprintf("%+v", b); strings.Contains(text, canary) {
 		t.Error("a value is in the batch")
@@ -127,7 +127,7 @@ func TestWatchTellsEveryKind(t *testing.T) {
 		{Prefix: "a/"}: 7, {Prefix: "a"}: 7, {Prefix: "z/1"}: 1, {Path: "a/b"}: 6, {Path: "a"}: 0, {Prefix: "a/b/"}: 0} {
 		q.After = from
 		if got := w.watch(su, q); len(got.Events) != want || got.Index != w.Index() {
-			t.Errorf("%+v: %q", q, told(got))
+			t.Errorf("%+v: %q", q, describeEvents(got))
 		}
 	}
 	if got := w.watch(su, store.WatchQuery{}); len(got.Events) != 0 || got.Index != w.Index() {
@@ -138,7 +138,7 @@ func TestWatchTellsEveryKind(t *testing.T) {
 // A watch starts no read-index round until a relevant change happens, which it then reports.
 // This test is not parallel, because the flood must end within the wait.
 func TestWatchWaits(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("p", "a", secret.Read|secret.List)
 	for _, c := range []struct {
 		r store.Request
@@ -146,12 +146,12 @@ func TestWatchWaits(t *testing.T) {
 	}{{su, store.WatchQuery{Path: "a/b"}}, {su, store.WatchQuery{Prefix: "a/"}}, {su, store.WatchQuery{}}, {web, store.WatchQuery{}}} {
 		from, q := w.Index(), c.q
 		q.After = from
-		result := w.waiting(c.r, q)
+		result := w.startWatch(c.r, q)
 		reads := w.log.rounds()
 		if q.Prefix != "" || q.Path != "" || c.r.Caller == web.Caller { // it does not show everything
 			for i := range 50 {
 				w.put("elsewhere", fmt.Sprint(i))
-				if store.Undisturbed(w.Store, from) != 1 {
+				if store.UnwokenWaiterCount(w.Store, from) != 1 {
 					t.Fatalf("%+v: woken by what happened elsewhere", q)
 				}
 			}
@@ -170,12 +170,12 @@ func TestWatchWaits(t *testing.T) {
 	}
 	// The feed may have dropped the events that the watch waited through, because they were not
 	// relevant to it.
-	result := w.waiting(su, store.WatchQuery{Path: "quiet", After: w.Index()})
+	result := w.startWatch(su, store.WatchQuery{Path: "quiet", After: w.Index()})
 	long := strings.Repeat("f", 500)
 	w.flood(long, store.FeedBytes/len(long))
 	index := w.put("quiet", "x")
 	if b, err := result(); err != nil || len(b.Events) != 1 || b.Events[0].Index != index {
-		t.Errorf("after a flood: %+v, %v", told(b), err)
+		t.Errorf("after a flood: %+v, %v", describeEvents(b), err)
 	}
 	b := w.watch(su, store.WatchQuery{Path: "quiet", Wait: time.Millisecond})
 	if len(b.Events) != 0 || b.Index != w.Index() {
@@ -186,37 +186,37 @@ func TestWatchWaits(t *testing.T) {
 // A watch that waits shows what a new policy grants, even if that changes at once.
 func TestWatchShowsWhatIsGranted(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("p", "a", secret.Read|secret.List)
 	for i := range 50 {
 		path := fmt.Sprint("granted/", i)
-		result := w.waiting(web, store.WatchQuery{After: w.Index()})
+		result := w.startWatch(web, store.WatchQuery{After: w.Index()})
 		w.allow("q", path, secret.Read|secret.List)
 		w.put(path, "x")
-		if b, err := result(); err != nil || !reflect.DeepEqual(told(b), []string{"put " + path + " [1]"}) {
-			t.Fatalf("%q, %v", told(b), err)
+		if b, err := result(); err != nil || !reflect.DeepEqual(describeEvents(b), []string{"put " + path + " [1]"}) {
+			t.Fatalf("%q, %v", describeEvents(b), err)
 		}
 	}
 }
 
-// leaving is the context of a caller that leaves after the first look at it.
-type leaving struct {
+// cancelingContext is the context of a caller that leaves after the first look at it.
+type cancelingContext struct {
 	context.Context
 	leave context.CancelCauseFunc
 }
 
-func (l leaving) Err() error {
+func (l cancelingContext) Err() error {
 	defer l.leave(errDisk)
 	return l.Context.Err()
 }
 
 // A watch with many changes to decide on takes turns with other long requests. While it has no turn,
 // it ends with its caller, or answers with the changes that it has come to. None is lost.
-func TestWatchTakesTurns(t *testing.T) {
+func TestWatchIsTimeSliced(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	var long timeslice.Turns
-	s := w.other(func(c *store.Config) { c.Turns, c.Timeout = &long, 10*time.Millisecond })
+	w := newFixture(t)
+	var long timeslice.Scheduler
+	s := w.newPeerStore(func(c *store.Config) { c.Scheduler, c.Timeout = &long, 10*time.Millisecond })
 	from := w.Index()
 	write := func(secrets int) {
 		var ops []store.Op
@@ -233,19 +233,19 @@ func TestWatchTakesTurns(t *testing.T) {
 	last := w.Index()
 	write(64)
 	var seen []string
-	err := long.Take(ctx, "another", func() {
+	err := long.RunSlice(ctx, "another", func() {
 		at := from
 		for at < last {
 			b, err := s.Watch(ctx, su, store.WatchQuery{After: at})
 			if n := len(b.Events); err != nil || n == 0 || n > 16 || n%3 != 0 || b.Events[n-1].Index != b.Index {
 				t.Fatalf("%d events up to %d, %v", n, b.Index, err)
 			}
-			seen, at = append(seen, told(b)...), b.Index
+			seen, at = append(seen, describeEvents(b)...), b.Index
 		}
 		_, err := s.Watch(ctx, su, store.WatchQuery{After: at})
 		wantCode(t, err, secret.CodeOverloaded) // not even one entry
 
-		var gone leaving
+		var gone cancelingContext
 		gone.Context, gone.leave = context.WithCancelCause(ctx)
 		_, err = s.Watch(gone, su, store.WatchQuery{After: from})
 		wantCode(t, err, secret.CodeUnavailable)
@@ -253,13 +253,13 @@ func TestWatchTakesTurns(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if want := told(w.watch(su, store.WatchQuery{After: from})); !reflect.DeepEqual(seen, want[:120]) || len(want) != 184 {
+	if want := describeEvents(w.watch(su, store.WatchQuery{After: from})); !reflect.DeepEqual(seen, want[:120]) || len(want) != 184 {
 		t.Errorf("%d of %d changes: %q", len(seen), len(want), seen)
 	}
 }
 
 // flood makes at least n changes of one secret, with many changes in each entry.
-func (w *world) flood(path string, n int) {
+func (w *fixture) flood(path string, n int) {
 	w.t.Helper()
 	const each = 1024
 	for ; n > 0; n -= each + 1 {
@@ -286,9 +286,9 @@ func (w *world) flood(path string, n int) {
 
 // Events older than the feed are reported as forgotten, and never silently omitted. The kept
 // events are complete.
-func TestWatchForgets(t *testing.T) {
+func TestWatchFailsAfterFeedCompaction(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	from := w.Index()
 	w.put("a/b", "x")
 	w.flood("flood", store.FeedEvents/2)
@@ -298,7 +298,7 @@ func TestWatchForgets(t *testing.T) {
 	}
 	w.flood("flood", store.FeedEvents/2)
 	_, err := w.Watch(ctx, su, store.WatchQuery{After: from})
-	wantCode(t, err, secret.CodeForgotten)
+	wantCode(t, err, secret.CodeCompacted)
 	// A batch consists of whole entries, and the next one begins where it ends.
 	count, at, entries := 0, kept, map[uint64]bool{}
 	for at < w.Index() {
@@ -328,7 +328,7 @@ func TestWatchForgets(t *testing.T) {
 // reveals that only to allowed callers.
 func TestWatchRefuses(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("p", "a", secret.Read|secret.List)
 	long := strings.Repeat("a", 501)
 	for _, c := range []struct {
@@ -337,9 +337,9 @@ func TestWatchRefuses(t *testing.T) {
 		code secret.Code
 	}{
 		{su, store.WatchQuery{After: w.Index() + 1}, secret.CodeInvalid},
-		{su, store.WatchQuery{Prefix: "a", After: w.Index() + 1, Incarnation: 9}, secret.CodeForgotten},
+		{su, store.WatchQuery{Prefix: "a", After: w.Index() + 1, Incarnation: 9}, secret.CodeCompacted},
 		{su, store.WatchQuery{Prefix: "a", After: w.Index(), Incarnation: 1}, ""},
-		{su, store.WatchQuery{After: 1}, secret.CodeForgotten},
+		{su, store.WatchQuery{After: 1}, secret.CodeCompacted},
 		{su, store.WatchQuery{Path: "a", Prefix: "b"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Path: "../a"}, secret.CodeInvalid},
 		{su, store.WatchQuery{Prefix: "a//"}, secret.CodeInvalid},
@@ -365,7 +365,7 @@ func TestWatchRefuses(t *testing.T) {
 // The watch of a prefix shows only what list and metadata would reveal.
 func TestWatchShowsWhatIsAllowed(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	from := w.Index()
 	_, err := w.Watch(ctx, web, store.WatchQuery{Prefix: "a"})
 	wantCode(t, err, secret.CodeDenied)
@@ -375,7 +375,7 @@ func TestWatchShowsWhatIsAllowed(t *testing.T) {
 	for _, path := range []string{"a/both/1", "a/list/1", "a/read/1", "a/none/1", "a/both"} {
 		w.put(path, "x")
 	}
-	if got, want := told(w.watch(web, store.WatchQuery{After: from})), []string{"put a/both/1 [1]", "put a/both [1]"}; !reflect.DeepEqual(got, want) {
+	if got, want := describeEvents(w.watch(web, store.WatchQuery{After: from})), []string{"put a/both/1 [1]", "put a/both [1]"}; !reflect.DeepEqual(got, want) {
 		t.Errorf("%q", got)
 	}
 	for path, code := range map[string]secret.Code{"a/both/1": "", "a/read/1": "", "a/list/1": secret.CodeDenied, "a/none/1": secret.CodeDenied} {
@@ -390,11 +390,11 @@ func TestWatchShowsWhatIsAllowed(t *testing.T) {
 // not reported, and neither are earlier ones that were still pending.
 func TestWatchEndsWithARevocation(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, q := range []store.WatchQuery{{Path: "a/b"}, {Prefix: "a/"}} {
 		w.allow("p", "a", secret.Read|secret.List)
 		q.After = w.Index()
-		result := w.waiting(web, q)
+		result := w.startWatch(web, q)
 		if _, err := w.DeletePolicy(ctx, su, "p"); err != nil {
 			t.Fatal(err)
 		}
@@ -404,7 +404,7 @@ func TestWatchEndsWithARevocation(t *testing.T) {
 		// The revocation comes between the event and the batch, during the read-index round.
 		w.allow("p", "a", secret.Read|secret.List)
 		q.After = w.Index()
-		result = w.waiting(web, q)
+		result = w.startWatch(web, q)
 		var once sync.Once
 		w.log.hook(func() {
 			once.Do(func() {
@@ -427,16 +427,16 @@ func TestWatchEndsWithARevocation(t *testing.T) {
 func TestWatchMissesNothingBeforeItWaits(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		happens func(w *world)
+		happens func(w *fixture)
 		waits   bool
 	}{
-		"nothing":   {func(*world) {}, true},
-		"elsewhere": {func(w *world) { w.put("elsewhere", "x") }, true},
-		"an event":  {func(w *world) { w.put("a/b", "x"); w.put("elsewhere", "x") }, false},
-		"a policy":  {func(w *world) { w.allow("p", "elsewhere", secret.Read) }, false},
-		"a seal":    {func(w *world) { w.Close() }, false},
-		"a snapshot": {func(w *world) {
-			source := newWorld(t)
+		"nothing":   {func(*fixture) {}, true},
+		"elsewhere": {func(w *fixture) { w.put("elsewhere", "x") }, true},
+		"an event":  {func(w *fixture) { w.put("a/b", "x"); w.put("elsewhere", "x") }, false},
+		"a policy":  {func(w *fixture) { w.allow("p", "elsewhere", secret.Read) }, false},
+		"a seal":    {func(w *fixture) { w.Close() }, false},
+		"a snapshot": {func(w *fixture) {
+			source := newFixture(t)
 			for range 5 {
 				source.put("a/b", "x")
 			}
@@ -446,7 +446,7 @@ func TestWatchMissesNothingBeforeItWaits(t *testing.T) {
 			}
 		}, false},
 	} {
-		w := newWorld(t)
+		w := newFixture(t)
 		w.put("a/b", "x")
 		waits, index := store.WaitAfter(w.Store, "a/b", func() { tc.happens(w) })
 		if waits != tc.waits || waits && index != w.Index() {
@@ -457,11 +457,11 @@ func TestWatchMissesNothingBeforeItWaits(t *testing.T) {
 
 // Sealing ends a watch, and events from before the seal are forgotten. An installed snapshot
 // has the same effect.
-func TestWatchEndsWithTheKeys(t *testing.T) {
+func TestWatchEndsWhenSealed(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	from := w.put("a/b", "x")
-	result := w.waiting(su, store.WatchQuery{After: from})
+	result := w.startWatch(su, store.WatchQuery{After: from})
 	w.Close()
 	_, err := result()
 	wantCode(t, err, secret.CodeSealed)
@@ -471,10 +471,10 @@ func TestWatchEndsWithTheKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = w.Watch(ctx, su, store.WatchQuery{After: from})
-	wantCode(t, err, secret.CodeForgotten)
+	wantCode(t, err, secret.CodeCompacted)
 	w.watch(su, store.WatchQuery{After: w.Index()})
 
-	result = w.waiting(su, store.WatchQuery{After: w.Index()})
+	result = w.startWatch(su, store.WatchQuery{After: w.Index()})
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true, ExpectedGeneration: 2}}})
 	_, err = result()
 	wantCode(t, err, secret.CodeSealed)
@@ -484,10 +484,10 @@ func TestWatchEndsWithTheKeys(t *testing.T) {
 // unknown.
 func TestWatchOverASnapshot(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	from := w.put("a/b", "x")
-	result := w.waiting(su, store.WatchQuery{Path: "quiet", After: from})
-	source := newWorld(t)
+	result := w.startWatch(su, store.WatchQuery{Path: "quiet", After: from})
+	source := newFixture(t)
 	for range 5 {
 		source.put("quiet", "x")
 	}
@@ -500,14 +500,14 @@ func TestWatchOverASnapshot(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = result()
-	wantCode(t, err, secret.CodeForgotten)
+	wantCode(t, err, secret.CodeCompacted)
 	w.watch(su, store.WatchQuery{After: w.Index()})
 }
 
 // If the context ends with a cause, the watch returns that cause.
-func TestWatchIsGivenUp(t *testing.T) {
+func TestWatchIsCanceled(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, why := range []error{secret.Errorf(secret.CodeUnavailable, "drained"), errors.New("gone")} {
 		ctx, end := context.WithCancelCause(ctx)
 		done := make(chan error)
@@ -522,7 +522,7 @@ func TestWatchIsGivenUp(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	if n := store.Waiting(w.Store); n != 0 {
+	if n := store.WaiterCount(w.Store); n != 0 {
 		t.Errorf("%d are left", n)
 	}
 }
@@ -531,7 +531,7 @@ func TestWatchIsGivenUp(t *testing.T) {
 // without events is recorded once, and again after a change of the policies.
 func TestWatchIsAudited(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("p", "a", secret.Read|secret.List)
 	q := store.WatchQuery{Path: "a/b", After: w.Index()}
 	before := w.audit.len()
@@ -571,8 +571,8 @@ func TestWatchIsAudited(t *testing.T) {
 func TestWatchProperty(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(r *rapid.T) {
-		w := newWorld(t)
-		peers := []*store.Store{w.Store, w.other()}
+		w := newFixture(t)
+		peers := []*store.Store{w.Store, w.newPeerStore()}
 		from := w.Index()
 		at := from
 		q := store.WatchQuery{Prefix: rapid.SampledFrom([]string{"", "a", "a/", "b/"}).Draw(r, "prefix")}
@@ -588,13 +588,13 @@ func TestWatchProperty(t *testing.T) {
 					r.Fatalf("index %d between %d and %d", e.Index, at, b.Index)
 				}
 			}
-			got = append(got, told(b)...)
+			got = append(got, describeEvents(b)...)
 			at = b.Index
 		}
 		for range rapid.IntRange(1, 30).Draw(r, "steps") {
 			path := rapid.SampledFrom([]string{"a", "a/x", "a/y", "ab", "b/x"}).Draw(r, "path")
 			var what string
-			var c store.Changed
+			var c store.WriteResult
 			var err error
 			switch rapid.IntRange(0, 5).Draw(r, "do") {
 			case 0:
@@ -631,7 +631,7 @@ func TestWatchProperty(t *testing.T) {
 		if err != nil {
 			r.Fatal(err)
 		}
-		if rest := told(all); len(rest) > len(want) || !reflect.DeepEqual(append([]string{}, want[len(want)-len(rest):]...), append([]string{}, rest...)) {
+		if rest := describeEvents(all); len(rest) > len(want) || !reflect.DeepEqual(append([]string{}, want[len(want)-len(rest):]...), append([]string{}, rest...)) {
 			r.Fatalf("from the middle %q of %q", rest, want)
 		}
 	})
@@ -641,7 +641,7 @@ func TestWatchProperty(t *testing.T) {
 func TestFeedIsBounded(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct{ n, path int }{{10, 1000}, {store.FeedEvents + 10, 10}, {store.FeedBytes/1000 + 100, 1000}} {
-		kept, bytes, whole := store.FeedOf(x.n, x.path)
+		kept, bytes, whole := store.FillFeed(x.n, x.path)
 		if kept > store.FeedEvents || bytes > store.FeedBytes || bytes < kept*x.path || !whole || kept < min(x.n, 1000) {
 			t.Errorf("of %d events with %d bytes: %d, %d bytes, whole: %t", x.n, x.path, kept, bytes, whole)
 		}
@@ -651,8 +651,8 @@ func TestFeedIsBounded(t *testing.T) {
 // An idle watch is recorded again after an hour. A record that could not be written does not count.
 func TestIdleWatchIsRecordedEachHour(t *testing.T) {
 	t.Parallel()
-	w, now := newWorld(t), time.Unix(1, 0)
-	s := w.other(func(c *store.Config) { c.Now = func() time.Time { return now } })
+	w, now := newFixture(t), time.Unix(1, 0)
+	s := w.newPeerStore(func(c *store.Config) { c.Now = func() time.Time { return now } })
 	w.audit.fail = func(audit.Record) error { return errDisk }
 	wantCode(t, errOf(s.Watch(ctx, su, store.WatchQuery{Path: "a"})), secret.CodeUnavailable)
 	w.audit.fail = nil
@@ -671,7 +671,7 @@ func TestIdleWatchIsRecordedEachHour(t *testing.T) {
 // A watch needs both rights on the path itself, not only on the beginning of a pattern.
 func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 	t.Parallel()
-	w, p := furnished(t), policyNamed("list")
+	w, p := newPopulatedFixture(t), policyNamed("list")
 	p.Permissions, p.Path = secret.List, secret.Pattern{Kind: secret.Glob, Text: "*/db"}
 	wantCode(t, errOf(w.PutPolicy(ctx, su, p)), "")
 	q := store.WatchQuery{After: w.Index()}
@@ -679,7 +679,7 @@ func TestWatchHidesWhatAWildcardDoesNotMatch(t *testing.T) {
 		w.put(path, "1")
 	}
 	for _, want := range []string{"put web/db [1]", "put web/db [1], put web/key [1]"} {
-		if got := strings.Join(told(w.watch(web, q)), ", "); got != want {
+		if got := strings.Join(describeEvents(w.watch(web, q)), ", "); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 		w.allow("list", string(secret.SystemSecrets), secret.List)

@@ -15,7 +15,7 @@ import (
 // refused and made again.
 func TestKeyRotatedDuringAnEncryption(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	var named []string
 	w.log.before = func(c *fsmpb.Command) {
 		named = append(named, string(c.Basis.DataEpoch))
@@ -34,13 +34,13 @@ func TestKeyRotatedDuringAnEncryption(t *testing.T) {
 	}
 }
 
-// keeping are keys that keep the plaintext buffers of values.
-type keeping struct {
+// plaintextCapturingKeys are keys that keep the plaintext buffers of values.
+type plaintextCapturingKeys struct {
 	*fakeKeys
 	buffers [][]byte
 }
 
-func (k *keeping) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+func (k *plaintextCapturingKeys) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
 	if kind == replica.KindValue {
 		k.buffers = append(k.buffers, b)
 	}
@@ -49,10 +49,10 @@ func (k *keeping) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b 
 
 func TestPlaintextIsWipedAfterAWrite(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	keys := &keeping{fakeKeys: w.keys}
-	s := w.other(func(c *store.Config) { c.Keys = keys })
-	ops := []store.Op{putOp("a", "1"), expecting{putOp("b", "1")}.at(0)}
+	w := newFixture(t)
+	keys := &plaintextCapturingKeys{fakeKeys: w.keys}
+	s := w.newPeerStore(func(c *store.Config) { c.Keys = keys })
+	ops := []store.Op{putOp("a", "1"), opBuilder{putOp("b", "1")}.at(0)}
 	for _, code := range []secret.Code{"", secret.CodeConflict} {
 		keys.buffers = nil
 		wantCode(t, errOf(s.Transact(ctx, su, ops)), code)
@@ -64,7 +64,7 @@ func TestPlaintextIsWipedAfterAWrite(t *testing.T) {
 
 func TestNewSecretNamesTheKeyOfItsPath(t *testing.T) {
 	t.Parallel()
-	w := furnished(t)
+	w := newPopulatedFixture(t)
 	wantCode(t, errOf(w.PutMetadata(ctx, su, "b", store.MetadataChange{})), "")
 	for _, path := range []string{"a", "b"} {
 		token, id, _ := w.keys.Token(replica.KindValue, path)

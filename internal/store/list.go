@@ -17,8 +17,8 @@ const (
 	MaxListLimit     = 10_000
 )
 
-// stepNames is the largest number of names in one step of a long list.
-const stepNames = 1000
+// namesPerStep is the largest number of names in one step of a long list.
+const namesPerStep = 1000
 
 // ListQuery selects the names that begin with Prefix and follow After, in the order of their bytes.
 type ListQuery struct {
@@ -32,18 +32,18 @@ type ListQuery struct {
 	After string
 }
 
-// Names are the names of a list, ascending, as one view has them.
-type Names struct {
+// NameIterator are the names of a list, ascending, as one view has them.
+type NameIterator struct {
 	Index uint64 // index of the view
-	// More reports whether other names follow that the caller may list. It is known after the last
+	// HasMore reports whether other names follow that the caller may list. It is known after the last
 	// call of Next.
-	More bool
+	HasMore bool
 
-	store *Store
-	r     Request
-	walk  walk
-	left  int      // names that may still be returned
-	found []string // reused by Next; nil before its first step
+	store     *Store
+	r         Request
+	walk      pathWalker
+	remaining int      // names that may still be returned
+	buf       []string // reused by Next; nil before its first step
 }
 
 // List returns the first names that q selects and that the caller may list. With the right "list"
@@ -52,65 +52,65 @@ type Names struct {
 //
 // The cost of a list grows with its names. Only patterns with early wildcards, such as "*/db", make
 // it look at other names too.
-func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*Names, error) {
-	ctx, cancel := s.bounded(ctx)
+func (s *Store) List(ctx context.Context, r Request, q ListQuery) (*NameIterator, error) {
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, fresh, err := s.view(ctx, r)
-	if err == nil && !fresh && p.lister(r.Caller) == "" {
-		p, err = s.fresh(ctx)
+	p, fresh, err := s.stateForRead(ctx, r)
+	if err == nil && !fresh && p.listGrantedBy(r.Caller) == "" {
+		p, err = s.linearizableState(ctx)
 	}
 	if err != nil {
-		return nil, s.refuse(r, "secret.list", q.Prefix, err)
+		return nil, s.rejectBeforeAuthorization(r, "secret.list", q.Prefix, err)
 	}
-	r.saw(p.view.Index())
-	by := p.lister(r.Caller)
+	r.setResponseIndex(p.view.Index())
+	by := p.listGrantedBy(r.Caller)
 	if by == "" {
 		return nil, s.deny(r, "secret.list", q.Prefix, p)
 	}
-	if err := q.check(); err != nil {
-		return nil, s.refuseAllowed(r, "secret.list", q.Prefix, err)
+	if err := q.validate(); err != nil {
+		return nil, s.rejectAfterAuthorization(r, "secret.list", q.Prefix, err)
 	}
-	err = s.record(r, audit.Record{Op: "secret.list", Phase: audit.PhaseDecision, Path: q.Prefix, Decision: audit.Allow, By: by, Index: p.view.Index()}, false)
+	err = s.writeAudit(r, audit.Record{Op: "secret.list", Phase: audit.PhaseDecision, Path: q.Prefix, Decision: audit.DecisionAllow, GrantedBy: by, Index: p.view.Index()}, false)
 	if err != nil {
 		return nil, err
 	}
 	if q.Limit == 0 {
 		q.Limit = DefaultListLimit
 	}
-	w := walk{p: p, caller: r.Caller, all: by != byPolicies, prefix: q.Prefix, folders: q.Folders, from: q.Prefix}
+	w := pathWalker{p: p, caller: r.Caller, canListAll: by != grantedByPolicies, prefix: q.Prefix, folders: q.Folders, from: q.Prefix}
 	if q.After != "" && q.After >= q.Prefix {
-		w.skip(q.After)
+		w.skipPast(q.After)
 	}
-	return &Names{Index: p.view.Index(), store: s, r: r, walk: w, left: q.Limit}, nil
+	return &NameIterator{Index: p.view.Index(), store: s, r: r, walk: w, remaining: q.Limit}, nil
 }
 
 // ListAll returns the names of all secrets, even of those whose versions are all deleted. It
 // implements SPIKE's list. The caller needs the right "list" on SystemSecrets.
-func (s *Store) ListAll(ctx context.Context, r Request) (*Names, error) {
-	ctx, cancel := s.bounded(ctx)
+func (s *Store) ListAll(ctx context.Context, r Request) (*NameIterator, error) {
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.read(ctx, r, "secret.list", "", secret.SystemSecrets, secret.List, nil)
+	p, err := s.authorizeRead(ctx, r, "secret.list", "", secret.SystemSecrets, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}
-	return &Names{Index: p.view.Index(), store: s, r: r, walk: walk{p: p, all: true}, left: math.MaxInt - 1}, nil
+	return &NameIterator{Index: p.view.Index(), store: s, r: r, walk: pathWalker{p: p, canListAll: true}, remaining: math.MaxInt - 1}, nil
 }
 
-// byPolicies is the reason of a list that shows the names on which policies grant "list".
-const byPolicies = "policies"
+// grantedByPolicies is the reason of a list that shows the names on which policies grant "list".
+const grantedByPolicies = "policies"
 
-// lister returns the reason why caller may list names, or "" for a denial.
-func (p *published) lister(caller secret.Caller) string {
+// listGrantedBy returns the reason why caller may list names, or "" for a denial.
+func (p *readState) listGrantedBy(caller secret.Caller) string {
 	if d := p.policies.Decide(caller, secret.List, secret.SystemSecrets); d.Allowed {
-		return d.By
+		return d.GrantedBy
 	}
-	if len(p.policies.Listed(caller)) > 0 {
-		return byPolicies
+	if len(p.policies.ListableRanges(caller)) > 0 {
+		return grantedByPolicies
 	}
 	return ""
 }
 
-func (q ListQuery) check() error {
+func (q ListQuery) validate() error {
 	if _, err := secret.ParsePrefix(q.Prefix); err != nil {
 		return err
 	}
@@ -128,56 +128,56 @@ func (q ListQuery) check() error {
 //
 // The first step runs at once, and is enough for most lists. Later steps take turns with those of
 // other long requests: see package timeslice.
-func (n *Names) Next(ctx context.Context, use func(names []string)) (more bool, err error) {
-	ctx, cancel := n.store.bounded(ctx)
+func (n *NameIterator) Next(ctx context.Context, use func(names []string)) (more bool, err error) {
+	ctx, cancel := n.store.withTimeout(ctx)
 	defer cancel()
 	step := func() {
 		// One name more than may be returned tells whether others follow.
-		n.found = n.walk.next(n.found[:0], min(stepNames, n.left+1))
-		if len(n.found) > n.left {
-			n.found, n.More = n.found[:n.left], true
+		n.buf = n.walk.next(n.buf[:0], min(namesPerStep, n.remaining+1))
+		if len(n.buf) > n.remaining {
+			n.buf, n.HasMore = n.buf[:n.remaining], true
 		}
-		n.left -= len(n.found)
-		if len(n.found) > 0 {
-			use(n.found)
+		n.remaining -= len(n.buf)
+		if len(n.buf) > 0 {
+			use(n.buf)
 		}
 	}
-	if n.found == nil {
-		n.found = make([]string, 0, min(stepNames, n.left+1))
+	if n.buf == nil {
+		n.buf = make([]string, 0, min(namesPerStep, n.remaining+1))
 		step()
-	} else if err := n.store.TakeTurn(ctx, n.r, step); err != nil {
+	} else if err := n.store.RunTimeSlice(ctx, n.r, step); err != nil {
 		return false, err
 	}
-	for len(n.found) == 0 && !n.More && !n.walk.over {
-		if err := n.store.TakeTurn(ctx, n.r, step); err != nil {
+	for len(n.buf) == 0 && !n.HasMore && !n.walk.isDone {
+		if err := n.store.RunTimeSlice(ctx, n.r, step); err != nil {
 			return false, err
 		}
 	}
-	return !n.More && !n.walk.over, nil
+	return !n.HasMore && !n.walk.isDone, nil
 }
 
-// walk goes over the names of a publication that a caller may list.
-type walk struct {
-	p       *published
-	caller  secret.Caller
-	all     bool // the caller may list every name
-	prefix  string
-	folders bool
-	from    string // names before it are done
-	over    bool   // no name is left
+// pathWalker goes over the names of a publication that a caller may list.
+type pathWalker struct {
+	p          *readState
+	caller     secret.Caller
+	canListAll bool // the caller may list every name
+	prefix     string
+	folders    bool
+	from       string // names before it are done
+	isDone     bool   // no name is left
 }
 
-// skip continues the walk after a name, or after the whole folder that the name is in.
-func (w *walk) skip(name string) {
-	if folder, ok := w.folder(name); ok {
+// skipPast continues the walk after a name, or after the whole folder that the name is in.
+func (w *pathWalker) skipPast(name string) {
+	if folder, ok := w.folderOf(name); ok {
 		w.from = folder[:len(folder)-1] + "0" // "0" follows "/"
 	} else {
 		w.from = name + "\x00"
 	}
 }
 
-// folder returns the folder that stands for name, if one does.
-func (w *walk) folder(name string) (folder string, ok bool) {
+// folderOf returns the folder that stands for name, if one does.
+func (w *pathWalker) folderOf(name string) (folder string, ok bool) {
 	if !w.folders || !strings.HasPrefix(name, w.prefix) {
 		return "", false
 	}
@@ -186,36 +186,36 @@ func (w *walk) folder(name string) (folder string, ok bool) {
 }
 
 // next appends names to keys until it has limit names. If it has to decide on each name, it stops
-// after timeslice.Step, because some patterns take a millisecond for one name.
-func (w *walk) next(keys []string, limit int) []string {
+// after timeslice.SliceDuration, because some patterns take a millisecond for one name.
+func (w *pathWalker) next(keys []string, limit int) []string {
 	begin, decided, late := time.Now(), 0, false
-	for len(keys) < limit && !late && !w.over {
-		w.over = true // unless the walk stops at a name
-		w.p.paths.Ascend(named{path: secret.Path(w.from)}, func(n named) bool {
+	for len(keys) < limit && !late && !w.isDone {
+		w.isDone = true // unless the walk stops at a name
+		w.p.paths.Ascend(pathEntry{path: secret.Path(w.from)}, func(n pathEntry) bool {
 			name := string(n.path)
 			if !strings.HasPrefix(name, w.prefix) {
 				return false
 			}
 			if len(keys) == limit || late {
-				w.from, w.over = name, false
+				w.from, w.isDone = name, false
 				return false
 			}
-			if !w.all {
+			if !w.canListAll {
 				allowed := w.p.policies.Decide(w.caller, secret.List, n.path).Allowed
 				decided++
-				late = decided%16 == 0 && time.Since(begin) > timeslice.Step
+				late = decided%16 == 0 && time.Since(begin) > timeslice.SliceDuration
 				if !allowed {
-					next, ok := w.p.policies.Listed(w.caller).Next(name)
+					next, ok := w.p.policies.ListableRanges(w.caller).Next(name)
 					if next != name {
-						w.from, w.over = next, !ok
+						w.from, w.isDone = next, !ok
 					}
 					return next == name
 				}
 			}
-			if folder, ok := w.folder(name); ok {
+			if folder, ok := w.folderOf(name); ok {
 				keys = append(keys, folder)
-				w.skip(name)
-				w.over = false
+				w.skipPast(name)
+				w.isDone = false
 				return false
 			}
 			keys = append(keys, name)

@@ -17,7 +17,7 @@ import (
 
 func TestList(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, p := range []string{"a", "a-b", "a/b", "a/b/c", "ab/1", "b/1"} {
 		if _, err := w.PutSecret(ctx, su, p, values("x"), nil); err != nil {
 			t.Fatal(err)
@@ -91,7 +91,7 @@ func TestList(t *testing.T) {
 func TestListPages(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(r *rapid.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		path := rapid.Map(rapid.SliceOfN(rapid.StringMatching(`[ab.\-]?[ab]`), 1, 4), func(s []string) string { return strings.Join(s, "/") })
 		pattern := rapid.Custom(func(r *rapid.T) secret.Pattern {
 			kind := rapid.SampledFrom([]secret.MatchKind{secret.Exact, secret.Prefix, secret.Glob, secret.Regexp}).Draw(r, "kind")
@@ -199,7 +199,7 @@ func TestListPages(t *testing.T) {
 // list, and gives up when its time is over.
 func TestListOfManyNames(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	const names = 5000
 	for n := range names {
 		if _, err := w.PutSecret(ctx, su, fmt.Sprintf("t/%04d/db", n), values("x"), nil); err != nil {
@@ -246,7 +246,7 @@ func TestListOfManyNames(t *testing.T) {
 func TestListsComeInParts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		q := store.WatchQuery{After: w.Index()}
 		var ops []store.Op
 		for i := range 1001 {
@@ -264,12 +264,12 @@ func TestListsComeInParts(t *testing.T) {
 		names, err := w.ListAll(ctx, su)
 		wantCode(t, err, "")
 		watched := make(chan error, 1)
-		wantCode(t, w.TakeTurn(ctx, web, func() {
+		wantCode(t, w.RunTimeSlice(ctx, web, func() {
 			go func() { watched <- errOf(w.Watch(ctx, su, q)) }()
 			synctest.Wait()
 			w.Close()
 		}), "")
 		wantCode(t, <-watched, secret.CodeSealed)
-		wantCode(t, errOf(whole(names, nil)), secret.CodeSealed)
+		wantCode(t, errOf(collectPage(names, nil)), secret.CodeSealed)
 	})
 }

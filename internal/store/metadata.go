@@ -40,22 +40,22 @@ const (
 	maxCustomKeys       = 64
 	maxCustomKeyBytes   = 128
 	maxCustomValueBytes = 512
-	maxCustomBytes      = fsm.MaxCustom - 1<<10 // bytes of the metadata as JSON; 1 KiB is left for encryption
+	maxCustomBytes      = fsm.MaxCustomMetadataBytes - 1<<10 // bytes of the metadata as JSON; 1 KiB is left for encryption
 )
 
 // GetMetadata returns the metadata of a secret. In the SPIKE protocol, it returns CodeNotFound in the same
 // cases as GetSecret.
 func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version secret.Version) (Metadata, error) {
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	find := func(p *published) (*fsmpb.Secret, error) {
-		record, err := s.find(p, path)
-		if err == nil && r.Spike {
-			_, err = readable(r, record, version)
+	find := func(p *readState) (*fsmpb.Secret, error) {
+		record, err := s.findSecret(p, path)
+		if err == nil && r.SkipDeletedVersions {
+			_, err = findReadableVersion(r, record, version)
 		}
 		return record, err
 	}
-	p, err := s.read(ctx, r, "secret.metadata", path, decidable(path), secret.Read, func(p *published) error {
+	p, err := s.authorizeRead(ctx, r, "secret.metadata", path, pathForAuthorization(path), secret.Read, func(p *readState) error {
 		_, err := find(p)
 		return err
 	})
@@ -66,22 +66,22 @@ func (s *Store) GetMetadata(ctx context.Context, r Request, path string, version
 	if err != nil {
 		return Metadata{}, err
 	}
-	m := Metadata{Current: secret.Version(current(r, record)), Oldest: secret.Version(record.Oldest), MaxVersions: int(record.MaxVersions),
+	m := Metadata{Current: secret.Version(currentVersion(r, record)), Oldest: secret.Version(record.Oldest), MaxVersions: int(record.MaxVersions),
 		CASRequired: record.CasRequired, DeleteAfter: time.Duration(record.DeleteAfter) * time.Second,
-		Created: instant(record.Created), Updated: instant(record.Updated), Index: p.view.Index()}
+		Created: timeFromUnixNano(record.Created), Updated: timeFromUnixNano(record.Updated), Index: p.view.Index()}
 	m.Versions = slices.Grow(m.Versions, len(record.Versions))
 	for _, v := range record.Versions {
-		m.Versions = append(m.Versions, VersionInfo{secret.Version(v.Version), instant(v.Created), instant(v.Deleted), instant(v.Expires), v.Destroyed})
+		m.Versions = append(m.Versions, VersionInfo{secret.Version(v.Version), timeFromUnixNano(v.Created), timeFromUnixNano(v.Deleted), timeFromUnixNano(v.Expires), v.Destroyed})
 	}
-	if !r.Spike && len(m.Versions) > 0 {
+	if !r.SkipDeletedVersions && len(m.Versions) > 0 {
 		m.Oldest = m.Versions[0].Version
 	}
-	m.Custom, err = s.custom(record)
+	m.Custom, err = s.decryptCustomMetadata(record)
 	return m, err
 }
 
-// custom decrypts the custom metadata of a secret.
-func (s *Store) custom(record *fsmpb.Secret) (map[string]string, error) {
+// decryptCustomMetadata decrypts the custom metadata of a secret.
+func (s *Store) decryptCustomMetadata(record *fsmpb.Secret) (map[string]string, error) {
 	custom := map[string]string{}
 	if len(record.GetCustom()) == 0 {
 		return custom, nil
@@ -103,32 +103,32 @@ type MetadataChange struct {
 
 // PutMetadata changes the settings and the custom metadata of a secret, which need not have a value yet.
 // It changes no version. DeleteAfter holds for versions that are written or undeleted afterwards.
-func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (Changed, error) {
+func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want MetadataChange) (WriteResult, error) {
 	var token fsm.Token
 	var keyID []byte
-	result, err := s.change(ctx, r, change{op: "secret.metadata.put", again: true,
-		acts: []act{{op: "secret.metadata.put", object: path, on: decidable(path), want: secret.Write}},
+	result, err := s.write(ctx, r, writeOp{op: "secret.metadata.put", needsFreshView: true,
+		checks: []accessCheck{{op: "secret.metadata.put", object: path, path: pathForAuthorization(path), permission: secret.Write}},
 		fingerprint: func() ([][]byte, error) {
 			request, err := json.Marshal(want)
 			return [][]byte{[]byte(path), request}, err
 		},
 		validate: func() error {
-			err := writable(path)
+			err := validateWritablePath(path)
 			if err == nil {
-				err = want.check()
+				err = want.validate()
 			}
 			if err == nil {
 				token, keyID, err = s.cfg.Keys.Token(replica.KindValue, path)
 			}
 			return err
 		},
-		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			record, _ := p.view.Secret(token)
-			o, err := s.configured(record, want)
+			o, err := s.buildConfigureOp(record, want)
 			if err != nil {
 				return nil, err
 			}
-			o.Kind, o.Token, o.ExpectedRevision, o.Quota = fsmpb.Operation_CONFIGURE, token[:], record.GetRevision(), p.quotaOf(path)
+			o.Kind, o.Token, o.ExpectedRevision, o.Quota = fsmpb.Operation_CONFIGURE, token[:], record.GetRevision(), p.quotaIDFor(path)
 			if record == nil {
 				o.PathKeyId = keyID
 				o.Name, err = s.cfg.Keys.Encrypt(replica.KindName, token, 0, []byte(path))
@@ -139,14 +139,14 @@ func (s *Store) PutMetadata(ctx context.Context, r Request, path string, want Me
 			return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: &fsmpb.Transaction{Operations: []*fsmpb.Operation{o}}}}, err
 		}})
 	if err != nil {
-		return Changed{}, err
+		return WriteResult{}, err
 	}
-	return Changed{Index: result.Index}, nil
+	return WriteResult{Index: result.Index}, nil
 }
 
-// configured returns an operation with the settings of a secret after a change. record is nil for a new
+// buildConfigureOp returns an operation with the settings of a secret after a change. record is nil for a new
 // secret. The custom metadata is not encrypted yet.
-func (s *Store) configured(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Operation, error) {
+func (s *Store) buildConfigureOp(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Operation, error) {
 	o := &fsmpb.Operation{MaxVersions: record.GetMaxVersions(), CasRequired: record.GetCasRequired(), DeleteAfter: record.GetDeleteAfter()}
 	if want.MaxVersions != nil {
 		o.MaxVersions = *want.MaxVersions
@@ -157,7 +157,7 @@ func (s *Store) configured(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Op
 	if want.DeleteAfter != nil {
 		o.DeleteAfter = uint64(*want.DeleteAfter / time.Second)
 	}
-	custom, err := s.custom(record)
+	custom, err := s.decryptCustomMetadata(record)
 	if err != nil {
 		return nil, err
 	}
@@ -179,7 +179,7 @@ func (s *Store) configured(record *fsmpb.Secret, want MetadataChange) (*fsmpb.Op
 	return o, err
 }
 
-func (c MetadataChange) check() error {
+func (c MetadataChange) validate() error {
 	switch {
 	case c.MaxVersions != nil && *c.MaxVersions > fsm.MaxVersions:
 		return secret.Invalid("maxVersions", "a secret keeps at most 1000 versions")
@@ -187,14 +187,14 @@ func (c MetadataChange) check() error {
 		return secret.Invalid("deleteAfterSeconds", "it is a number of seconds, and at most a hundred years")
 	}
 	for key, value := range c.Custom {
-		if key == "" || len(key) > maxCustomKeyBytes || !printable(key) || value != nil && (len(*value) > maxCustomValueBytes || !printable(*value)) {
+		if key == "" || len(key) > maxCustomKeyBytes || !isPrintable(key) || value != nil && (len(*value) > maxCustomValueBytes || !isPrintable(*value)) {
 			return secret.Invalid("custom", "a key has 1 to 128 bytes and a value at most 512, all of them printable")
 		}
 	}
 	return nil
 }
 
-func printable(s string) bool {
+func isPrintable(s string) bool {
 	for _, r := range s {
 		if !unicode.IsPrint(r) {
 			return false

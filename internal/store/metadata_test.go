@@ -19,7 +19,7 @@ func ptr[T any](v T) *T { return &v }
 // A revoked password must not come back by itself.
 func TestDeletedNewestVersion(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, v := range []string{"old", "older", "leaked"} {
 		if _, err := w.PutSecret(ctx, su, "a/b", values(v), nil); err != nil {
 			t.Fatal(err)
@@ -35,9 +35,9 @@ func TestDeletedNewestVersion(t *testing.T) {
 	if e := err.(*secret.Error); e.Reason != secret.ReasonDeleted || !slices.Equal(e.Readable, []secret.Version{1, 2}) {
 		t.Fatalf("%+v", e)
 	}
-	spike := su
-	spike.Spike = true
-	if v, err := w.GetSecret(ctx, spike, "a/b", 0); err != nil || v.Version != 2 {
+	skipDeletedVersions := su
+	skipDeletedVersions.SkipDeletedVersions = true
+	if v, err := w.GetSecret(ctx, skipDeletedVersions, "a/b", 0); err != nil || v.Version != 2 {
 		t.Fatal(v, err)
 	}
 	if _, err := w.PutSecret(ctx, su, "a/b", values("x"), ptr[secret.Version](2)); secret.CodeOf(err) != secret.CodeConflict {
@@ -50,7 +50,7 @@ func TestDeletedNewestVersion(t *testing.T) {
 
 func TestMetadataOfASecret(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	set := func(c store.MetadataChange) error {
 		_, err := w.PutMetadata(ctx, su, "a/b", c)
 		return err
@@ -86,7 +86,7 @@ func TestMetadataOfASecret(t *testing.T) {
 // large, and the state machine accepts all that is not.
 func TestLargestCustomMetadata(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	const all = 64 * 512                      // bytes of the values
 	const spare = 63<<10 - 64*(128+512+6) - 1 // bytes left for escapes
 	for i, x := range []struct {
@@ -114,7 +114,7 @@ func TestLargestCustomMetadata(t *testing.T) {
 // The leader deletes versions whose time has come, and no others.
 func TestExpiry(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	from := w.Index()
 	for _, path := range []string{"soon", "later", "never"} {
 		after := map[string]time.Duration{"soon": time.Second, "later": time.Hour}[path]
@@ -150,9 +150,9 @@ func TestExpiry(t *testing.T) {
 func TestMetadataTellsTheHistoryOfASecret(t *testing.T) {
 	t.Parallel()
 	at := func(second int) time.Time { return time.Unix(int64(second), 0).UTC() }
-	w, now := newWorld(t), 1
-	s := w.other(func(c *store.Config) { c.Now = func() time.Time { return at(now) } })
-	step := func(_ store.Changed, err error) { t.Helper(); wantCode(t, err, ""); now++ }
+	w, now := newFixture(t), 1
+	s := w.newPeerStore(func(c *store.Config) { c.Now = func() time.Time { return at(now) } })
+	step := func(_ store.WriteResult, err error) { t.Helper(); wantCode(t, err, ""); now++ }
 	step(s.PutMetadata(ctx, su, "a", store.MetadataChange{MaxVersions: ptr(uint32(3))}))
 	if m, err := s.GetMetadata(ctx, su, "a", 0); err != nil || m.Current != 0 || m.Oldest != 0 {
 		t.Errorf("without a value: %+v, %v", m, err)
@@ -181,14 +181,14 @@ func TestCurrentVersionOfADeletion(t *testing.T) {
 	t.Parallel()
 	type versions = []secret.Version
 	for _, c := range []struct {
-		spike       bool
-		named, want versions
+		skipDeletedVersions bool
+		named, want         versions
 	}{
 		{false, nil, versions{3}}, {false, versions{0, 1}, versions{1, 3}},
 		{true, nil, versions{2}}, {true, versions{0, 1}, versions{1, 2}},
 	} {
-		w, r := furnished(t), su
-		r.Spike = c.spike
+		w, r := newPopulatedFixture(t), su
+		r.SkipDeletedVersions = c.skipDeletedVersions
 		w.put("a", "3")
 		wantCode(t, errOf(w.DeleteVersions(ctx, su, "a", nil)), "")
 		if got, err := w.DeleteVersions(ctx, r, "a", c.named); err != nil || !slices.Equal(got.Versions, c.want) {

@@ -27,10 +27,10 @@ func custom(key, value string) store.MetadataChange {
 	return store.MetadataChange{Custom: map[string]*string{key: &value}}
 }
 
-// furnished returns a world with secret a, whose first version is deleted, policy p and quota q.
-func furnished(t *testing.T) *world {
+// newPopulatedFixture returns a world with secret a, whose first version is deleted, policy p and quota q.
+func newPopulatedFixture(t *testing.T) *fixture {
 	t.Helper()
-	w := newWorld(t)
+	w := newFixture(t)
 	wantCode(t, errors.Join(
 		errOf(w.PutSecret(ctx, su, "a", values("1"), nil)),
 		errOf(w.DeleteVersions(ctx, su, "a", nil)),
@@ -56,7 +56,7 @@ func operations(s *store.Store, r store.Request) []operation {
 		{"secret.get", "a", "a", secret.Read, func() error { return errOf(s.GetSecret(ctx, r, "a", 0)) }},
 		{"secret.metadata", "a", "a", secret.Read, func() error { return errOf(s.GetMetadata(ctx, r, "a", 0)) }},
 		{"secret.list", "a", "a", secret.List, func() error { return errOf(list(s, r, store.ListQuery{Prefix: "a"})) }},
-		{"secret.list", "", secret.SystemSecrets, secret.List, func() error { return errOf(whole(s.ListAll(ctx, r))) }},
+		{"secret.list", "", secret.SystemSecrets, secret.List, func() error { return errOf(collectPage(s.ListAll(ctx, r))) }},
 		{"secret.watch", "a", "a", secret.Read, func() error { return errOf(s.Watch(ctx, r, store.WatchQuery{Path: "a"})) }},
 		{"secret.put", "b", "b", secret.Write, func() error { return errOf(s.PutSecret(ctx, r, "b", values("1"), nil)) }},
 		{"secret.delete", "a", "a", secret.Write, func() error { return errOf(s.DeleteVersions(ctx, r, "a", nil)) }},
@@ -69,14 +69,14 @@ func operations(s *store.Store, r store.Request) []operation {
 		{"policy.delete", "p", policies, secret.Write, func() error { return errOf(s.DeletePolicy(ctx, r, "p")) }},
 		{"policy.get", "p", policies, secret.Read, func() error { return errOf(s.GetPolicy(ctx, r, "p")) }},
 		{"policy.list", "", policies, secret.List, func() error { return errOf(s.ListPolicies(ctx, r)) }},
-		{"policy.check", "a", policies, secret.Read, func() error { return errOf(s.Rights(ctx, r, su.Caller, "a")) }},
+		{"policy.check", "a", policies, secret.Read, func() error { return errOf(s.EffectivePermissions(ctx, r, su.Caller, "a")) }},
 		{"quota.put", "n", policies, secret.Write, func() error { return errOf(s.PutQuota(ctx, r, store.Quota{Prefix: "n", MaxBytes: 1})) }},
 		{"quota.delete", "q", policies, secret.Write, func() error { return errOf(s.DeleteQuota(ctx, r, "q")) }},
 		{"quota.list", "", policies, secret.List, func() error { return errOf(s.ListQuotas(ctx, r)) }},
 		{"settings.get", "", "", secret.Read, func() error { return errOf(s.GetSettings(ctx, r)) }},
 		{"settings.put", "", "", secret.Write, func() error { return errOf(s.PutSettings(ctx, r, store.SettingsChange{IndexReads: ptr(true)})) }},
-		{"cipher.encrypt", "", cipher, secret.Execute, func() error { _, _, err := s.EncryptWire(ctx, r, nil); return err }},
-		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.DecryptWire(ctx, r, nil, nil)) }},
+		{"cipher.encrypt", "", cipher, secret.Execute, func() error { _, _, err := s.Encrypt(ctx, r, nil); return err }},
+		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.Decrypt(ctx, r, nil, nil)) }},
 		{"cipher.encrypt", "", cipher, secret.Execute, func() error { return errOf(s.EncryptStream(ctx, r, io.Discard)) }},
 		{"cipher.decrypt", "", cipher, secret.Execute, func() error { return errOf(s.DecryptStream(ctx, r, strings.NewReader(""))) }},
 		{"bootstrap.verify", "", "", secret.Execute, func() error {
@@ -84,13 +84,13 @@ func operations(s *store.Store, r store.Request) []operation {
 			if job.Caller.Role == secret.RoleSuperuser {
 				job.Caller.Role = secret.RoleBootstrap
 			}
-			return errOf(s.Verify(ctx, job, nil, nil))
+			return errOf(s.VerifyBootstrap(ctx, job, nil, nil))
 		}},
 	}
 }
 
 // wantRecords checks the records after the first n.
-func (w *world) wantRecords(n int, want ...string) {
+func (w *fixture) wantRecords(n int, want ...string) {
 	w.t.Helper()
 	if got := w.audit.since(n); !slices.Equal(got, want) {
 		w.t.Errorf("records %q, want %q", got, want)
@@ -101,9 +101,9 @@ func (w *world) wantRecords(n int, want ...string) {
 func TestEachOperationNeedsItsPermission(t *testing.T) {
 	t.Parallel()
 	for i := range operations(nil, su) {
-		w, r := furnished(t), web
-		r.ID, r.Seen = "request", new(uint64)
-		s := w.other(func(c *store.Config) { c.ClearPaths = true })
+		w, r := newPopulatedFixture(t), web
+		r.ID, r.ResponseIndex = "request", new(uint64)
+		s := w.newPeerStore(func(c *store.Config) { c.AuditPlaintextPaths = true })
 		o := operations(s, r)[i]
 		grant := func(want secret.Permission) {
 			p := policyNamed("grant")
@@ -128,49 +128,49 @@ func TestEachOperationNeedsItsPermission(t *testing.T) {
 		} else {
 			w.wantRecords(n, o.op+" decision allow")
 		}
-		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.Request != r.ID || a.Index != w.Index() || *r.Seen != a.Index ||
-			w.audit.records[n].By == "" || w.audit.durable[n] != (o.want == secret.Write) {
-			t.Errorf("%s at index %d: %+v", o.op, *r.Seen, w.audit.records[n:])
+		if a := w.audit.last(); a.Path != o.object || a.Caller != r.Caller.ID || a.RequestID != r.ID || a.Index != w.Index() || *r.ResponseIndex != a.Index ||
+			w.audit.records[n].GrantedBy == "" || w.audit.durable[n] != (o.want == secret.Write) {
+			t.Errorf("%s at index %d: %+v", o.op, *r.ResponseIndex, w.audit.records[n:])
 		}
 	}
 }
 
 func TestNoOperationWhileSealed(t *testing.T) {
 	t.Parallel()
-	w := furnished(t)
-	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, Recorder: w.audit})
-	wantCode(t, s.RefuseSealed(su), secret.CodeSealed)
-	wantCode(t, w.RefuseSealed(su), secret.CodeUnavailable)
+	w := newPopulatedFixture(t)
+	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, AuditLog: w.audit})
+	wantCode(t, s.RejectSealed(su), secret.CodeSealed)
+	wantCode(t, w.RejectSealed(su), secret.CodeUnavailable)
 	w.wantRecords(w.audit.len()-2, "sealed decision refuse "+string(secret.CodeSealed), "sealed decision refuse "+string(secret.CodeUnavailable))
 	stale := su
-	stale.Consistency, stale.Token = store.AtIndex, w.Token(0)
+	stale.Consistency, stale.IndexToken = store.AtIndex, w.IndexToken(0)
 	for _, o := range append(operations(s, su), operations(s, stale)...) {
 		if err := o.do(); secret.CodeOf(err) != secret.CodeSealed {
 			t.Errorf("%s: %v", o.op, err)
 		}
 	}
-	wantCode(t, s.CountQuotas(ctx), secret.CodeSealed)
-	wantCode(t, s.TakeTurn(ctx, su, func() {}), secret.CodeSealed)
+	wantCode(t, s.AssignQuotas(ctx), secret.CodeSealed)
+	wantCode(t, s.RunTimeSlice(ctx, su, func() {}), secret.CodeSealed)
 	w.keys.sealed = true
-	if s.Index() != 0 || s.Token(1) != "" || w.Token(1) != "" {
+	if s.Index() != 0 || s.IndexToken(1) != "" || w.IndexToken(1) != "" {
 		t.Error("a peer without keys has an index or a token")
 	}
 }
 
-// faulty stands for the keys, the log and the audit log of a world. One of its calls fails.
-type faulty struct {
+// faultInjector stands for the keys, the log and the audit log of a world. One of its calls fails.
+type faultInjector struct {
 	*fakeKeys
-	w      *world
+	w      *fixture
 	left   int    // calls up to the one that fails
 	failed string // name of that call
 }
 
-func (w *world) faulty() (*store.Store, *faulty) {
-	f := &faulty{fakeKeys: w.keys, w: w}
-	return w.other(func(c *store.Config) { c.Keys, c.Log, c.Recorder = f, f, f }), f
+func (w *fixture) newFaultyStore() (*store.Store, *faultInjector) {
+	f := &faultInjector{fakeKeys: w.keys, w: w}
+	return w.newPeerStore(func(c *store.Config) { c.Keys, c.Log, c.AuditLog = f, f, f }), f
 }
 
-func (f *faulty) call(name string, err error) error {
+func (f *faultInjector) call(name string, err error) error {
 	if f.left--; f.left == 0 {
 		f.failed = name
 		return errDisk
@@ -178,44 +178,44 @@ func (f *faulty) call(name string, err error) error {
 	return err
 }
 
-func (f *faulty) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+func (f *faultInjector) Encrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
 	b, err := f.fakeKeys.Encrypt(kind, token, version, b)
 	return b, f.call("Encrypt", err)
 }
 
-func (f *faulty) Decrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
+func (f *faultInjector) Decrypt(kind replica.Kind, token fsm.Token, version uint64, b []byte) ([]byte, error) {
 	b, err := f.fakeKeys.Decrypt(kind, token, version, b)
 	return b, f.call("Decrypt", err)
 }
 
-func (f *faulty) Token(kind replica.Kind, name string) (fsm.Token, []byte, error) {
+func (f *faultInjector) Token(kind replica.Kind, name string) (fsm.Token, []byte, error) {
 	token, id, err := f.fakeKeys.Token(kind, name)
 	return token, id, f.call("Token", err)
 }
 
-func (f *faulty) DataEpoch() ([]byte, error) {
+func (f *faultInjector) DataEpoch() ([]byte, error) {
 	b, err := f.fakeKeys.DataEpoch()
 	return b, f.call("DataEpoch", err)
 }
 
-func (f *faulty) Fingerprint(parts ...[]byte) ([]byte, error) {
+func (f *faultInjector) Fingerprint(parts ...[]byte) ([]byte, error) {
 	b, err := f.fakeKeys.Fingerprint(parts...)
 	return b, f.call("Fingerprint", err)
 }
 
-func (f *faulty) EncryptStream(io.Writer) (io.WriteCloser, error) {
+func (f *faultInjector) EncryptStream(io.Writer) (io.WriteCloser, error) {
 	return nil, f.call("EncryptStream", nil)
 }
 
-func (f *faulty) DecryptStream(io.Reader) (io.Reader, error) {
+func (f *faultInjector) DecryptStream(io.Reader) (io.Reader, error) {
 	return nil, f.call("DecryptStream", nil)
 }
 
-func (f *faulty) WaitRead(context.Context) (uint64, error) {
+func (f *faultInjector) WaitRead(context.Context) (uint64, error) {
 	return f.w.Index(), f.call("WaitRead", nil)
 }
 
-func (f *faulty) Propose(ctx context.Context, command []byte) ([]byte, error) {
+func (f *faultInjector) Propose(ctx context.Context, command []byte) ([]byte, error) {
 	if err := f.call("Propose", nil); err != nil {
 		return nil, err
 	}
@@ -225,7 +225,7 @@ func (f *faulty) Propose(ctx context.Context, command []byte) ([]byte, error) {
 	return f.w.log.Propose(ctx, command)
 }
 
-func (f *faulty) Append(r audit.Record, durable bool) error {
+func (f *faultInjector) Append(r audit.Record, durable bool) error {
 	if err := f.call("Append", nil); err != nil {
 		return err
 	}
@@ -237,8 +237,8 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 	t.Parallel()
 	for _, r := range []store.Request{su, web} {
 		for i := range operations(nil, r) {
-			w := furnished(t)
-			s, f := w.faulty()
+			w := newPopulatedFixture(t)
+			s, f := w.newFaultyStore()
 			o, index := operations(s, r)[i], w.Index()
 			for n := 1; w.Index() == index; n++ {
 				f.left, f.failed = n, ""
@@ -246,10 +246,10 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 				if f.failed == "" {
 					break
 				}
-				if !errors.Is(err, errDisk) || (w.Index() != index) != (secret.CodeOf(err) == secret.CodeUnknown) {
+				if !errors.Is(err, errDisk) || (w.Index() != index) != (secret.CodeOf(err) == secret.CodeOutcomeUnknown) {
 					t.Errorf("%s by %s, with a failure of call %d (%s): %v", o.op, r.Caller.ID, n, f.failed, err)
 				}
-				if a := w.audit.last(); o.want == secret.Write && f.failed != "Append" && (a.Op != o.op || a.Decision != audit.Refuse) {
+				if a := w.audit.last(); o.want == secret.Write && f.failed != "Append" && (a.Op != o.op || a.Decision != audit.DecisionRefuse) {
 					t.Errorf("%s, with a failure of %s: %+v", o.op, f.failed, a)
 				}
 			}
@@ -261,12 +261,12 @@ func TestEachFailureReachesTheCaller(t *testing.T) {
 func TestFailureIsNoNegativeAnswer(t *testing.T) {
 	t.Parallel()
 	retry, ahead := web, su
-	retry.Write = store.WriteID{ID: [16]byte{1}, Retry: true}
-	ahead.Write = store.WriteID{ID: [16]byte{1}, Keyed: true, Index: 1000}
-	w := furnished(t)
-	s, f := w.faulty()
+	retry.WriteID = store.WriteID{ID: [16]byte{1}, IsRetry: true}
+	ahead.WriteID = store.WriteID{ID: [16]byte{1}, IsIdempotencyKey: true, Index: 1000}
+	w := newPopulatedFixture(t)
+	s, f := w.newFaultyStore()
 	stale := su
-	stale.Consistency, stale.Token = store.AtIndex, s.Token(0)
+	stale.Consistency, stale.IndexToken = store.AtIndex, s.IndexToken(0)
 	for i, do := range []func() error{
 		func() error { return errOf(s.GetSecret(ctx, su, "missing", 0)) },
 		func() error { return errOf(s.GetSecret(ctx, stale, "a", 0)) },
@@ -286,15 +286,15 @@ func TestFailureIsNoNegativeAnswer(t *testing.T) {
 }
 
 // An act on the cluster runs only after its intent is durable. Its outcome is durable too.
-func TestActsOnTheClusterAreOnRecord(t *testing.T) {
+func TestAdminOpsAreAudited(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	s, f := w.faulty()
-	act := &store.Act{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}, Detail: "detail"}
+	w := newFixture(t)
+	s, f := w.newFaultyStore()
+	act := &store.AdminOp{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}, Detail: "detail"}
 	full := secret.Errorf(secret.CodeFull, "full")
 	for _, run := range []func(func() error) error{
-		func(do func() error) error { return s.Operate(su, act, do) },
-		func(do func() error) error { return s.OfOwnAccord("id", "x", "setting", "detail", do) },
+		func(do func() error) error { return s.RunAdminOp(su, act, do) },
+		func(do func() error) error { return s.RunSystemOp("id", "x", "setting", "detail", do) },
 	} {
 		for _, c := range []struct {
 			lost    int // number of the record that cannot be written
@@ -305,7 +305,7 @@ func TestActsOnTheClusterAreOnRecord(t *testing.T) {
 			{0, nil, "", []string{"x intent allow", "x outcome allow ok"}},
 			{0, full, full.Code, []string{"x intent allow", "x outcome refuse " + string(full.Code)}},
 			{1, nil, secret.CodeUnavailable, nil},
-			{2, nil, secret.CodeUnknown, []string{"x intent allow"}},
+			{2, nil, secret.CodeOutcomeUnknown, []string{"x intent allow"}},
 			{2, full, secret.CodeUnavailable, []string{"x intent allow"}},
 		} {
 			n, ran := w.audit.len(), false
@@ -317,5 +317,5 @@ func TestActsOnTheClusterAreOnRecord(t *testing.T) {
 			}
 		}
 	}
-	wantCode(t, s.Operate(web, act, func() error { return full }), secret.CodeDenied)
+	wantCode(t, s.RunAdminOp(web, act, func() error { return full }), secret.CodeDenied)
 }

@@ -18,13 +18,13 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// powerless is an audit log that loses what was not durable: the outcomes, after the first keep.
-type powerless struct {
+// unsyncedAuditLog is an audit log that loses what was not durable: the outcomes, after the first keep.
+type unsyncedAuditLog struct {
 	*audit.Log
 	keep int
 }
 
-func (p *powerless) Append(r audit.Record, durable bool) error {
+func (p *unsyncedAuditLog) Append(r audit.Record, durable bool) error {
 	if r.Phase == audit.PhaseOutcome {
 		if p.keep == 0 {
 			return nil
@@ -34,24 +34,24 @@ func (p *powerless) Append(r audit.Record, durable bool) error {
 	return p.Log.Append(r, durable)
 }
 
-type quorum struct{ *fakeLog }
+type leaderLog struct{ *fakeLog }
 
-func (quorum) Leads() bool { return true }
+func (leaderLog) IsLeader() bool { return true }
 
-func (w *world) tracker(log outcomes.Log) *outcomes.Tracker {
-	return outcomes.New(log, replica.New(quorum{w.log}, w.machine, time.Now), slog.New(slog.DiscardHandler))
+func (w *fixture) tracker(log outcomes.Log) *outcomes.Tracker {
+	return outcomes.New(log, replica.New(leaderLog{w.log}, w.machine, time.Now), slog.New(slog.DiscardHandler))
 }
 
-// late is a log whose proposals outlast their callers.
-type late struct {
+// slowLog is a log whose proposals outlast their callers.
+type slowLog struct {
 	*fakeLog
 	command []byte // last proposal
 }
 
-func (l *late) Propose(ctx context.Context, command []byte) ([]byte, error) {
+func (l *slowLog) Propose(ctx context.Context, command []byte) ([]byte, error) {
 	l.command = command
 	<-ctx.Done()
-	return nil, secret.Errorf(secret.CodeUnknown, "no result in time")
+	return nil, secret.Errorf(secret.CodeOutcomeUnknown, "no result in time")
 }
 
 // A caller's timeout cannot make a change look refused. The outcome on record is what happened, even if
@@ -62,13 +62,13 @@ func TestOutcomeAfterTheCallersTimeout(t *testing.T) {
 		0: "allow ok", 30 * time.Second: "allow ok", time.Hour: "refuse expired",
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			tracker, log := w.tracker(w.audit), &late{fakeLog: w.log}
-			peer := w.other(func(c *store.Config) { c.Log, c.Outcomes = log, tracker })
+			w := newFixture(t)
+			tracker, log := w.tracker(w.audit), &slowLog{fakeLog: w.log}
+			peer := w.newPeerStore(func(c *store.Config) { c.Log, c.Outcomes = log, tracker })
 			go tracker.Run(t.Context(), t.TempDir(), 0)
 			short, cancel := context.WithTimeout(ctx, time.Millisecond)
 			defer cancel()
-			wantCode(t, errOf(peer.PutSecret(short, su, "a", values("1"), nil)), secret.CodeUnknown)
+			wantCode(t, errOf(peer.PutSecret(short, su, "a", values("1"), nil)), secret.CodeOutcomeUnknown)
 			time.Sleep(delay)
 			if _, err := w.log.apply(log.command); err != nil {
 				t.Fatal(err)
@@ -85,37 +85,37 @@ func TestOutcomeAfterTheCallersTimeout(t *testing.T) {
 // An intent that a full disk only delays reaches the log later, so it needs an outcome too.
 func TestDelayedIntentHasAnOutcome(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	peer := w.other(func(c *store.Config) { c.Recorder = delaying{w.audit} })
+	w := newFixture(t)
+	peer := w.newPeerStore(func(c *store.Config) { c.AuditLog = deferringAuditLog{w.audit} })
 	_, err := peer.Transact(ctx, su, []store.Op{putOp("a", "1"), putOp("b", "1")})
 	wantCode(t, err, secret.CodeUnavailable)
 	w.wantRecords(0, "secret.put intent allow", "secret.put outcome refuse unavailable")
-	act := store.Act{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}}
-	err = peer.Operate(su, &act, func() error { panic("it ran") })
+	act := store.AdminOp{Op: "x", Roles: []secret.Role{secret.RoleSuperuser}}
+	err = peer.RunAdminOp(su, &act, func() error { panic("it ran") })
 	wantCode(t, err, secret.CodeUnavailable)
 	w.wantRecords(2, "x intent allow", "x outcome refuse unavailable")
 }
 
-type delaying struct{ *fakeAudit }
+type deferringAuditLog struct{ *fakeAudit }
 
-func (d delaying) Append(r audit.Record, durable bool) error {
-	return errors.Join(d.fakeAudit.Append(r, durable), audit.ErrDelayed)
+func (d deferringAuditLog) Append(r audit.Record, durable bool) error {
+	return errors.Join(d.fakeAudit.Append(r, durable), audit.ErrWriteDeferred)
 }
 
 // After a power loss, a peer completes its audit log: each change has its outcome, as the state has
 // it.
 func TestOutcomesAfterPowerLoss(t *testing.T) {
 	t.Parallel()
-	w, dir := newWorld(t), t.TempDir()
+	w, dir := newFixture(t), t.TempDir()
 	open := func() *audit.Log {
-		log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", FileBytes: 1200})
+		log, err := audit.Open(audit.Config{Dir: dir, Peer: "nexus-1", MaxFileBytes: 1200})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return log
 	}
-	log := &powerless{Log: open(), keep: 2}
-	peer := w.other(func(c *store.Config) { c.Recorder = log; c.Log = w.log; c.Timeout = 50 * time.Millisecond })
+	log := &unsyncedAuditLog{Log: open(), keep: 2}
+	peer := w.newPeerStore(func(c *store.Config) { c.AuditLog = log; c.Log = w.log; c.Timeout = 50 * time.Millisecond })
 
 	asks := 0
 	by := func(who store.Request) store.Request {
@@ -155,9 +155,9 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 	for _, r := range page.Records {
 		switch r.Phase {
 		case audit.PhaseIntent:
-			paths[r.Request+r.Path]++
+			paths[r.RequestID+r.Path]++
 		case audit.PhaseOutcome:
-			paths[r.Request+r.Path]--
+			paths[r.RequestID+r.Path]--
 			got = append(got, fmt.Sprintf("%s %s %d", r.Op, r.Result, r.Version))
 		}
 	}
@@ -173,7 +173,7 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 	if files, err := filepath.Glob(filepath.Join(dir, "*.jsonl")); err != nil || len(files) < 3 {
 		t.Errorf("the log has too few files for this test: %v, %v", files, err)
 	}
-	if left, err := audit.FindUnfinished(dir, 1<<62); err != nil || len(left) != 0 {
+	if left, err := audit.FindUnfinishedWrites(dir, 1<<62); err != nil || len(left) != 0 {
 		t.Error(errors.Join(err, fmt.Errorf("unfinished still: %+v", left)))
 	}
 }

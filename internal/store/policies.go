@@ -15,24 +15,24 @@ import (
 )
 
 // PutPolicy creates or replaces a policy. A replaced policy keeps its creation time.
-func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Changed, error) {
+func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (WriteResult, error) {
 	var token fsm.Token
 	var steps int
-	result, err := s.change(ctx, r, change{
-		op: "policy.put", acts: []act{{op: "policy.put", object: p.Name, on: secret.SystemPolicies, want: secret.Write}}, fingerprint: func() ([][]byte, error) {
+	result, err := s.write(ctx, r, writeOp{
+		op: "policy.put", checks: []accessCheck{{op: "policy.put", object: p.Name, path: secret.SystemPolicies, permission: secret.Write}}, fingerprint: func() ([][]byte, error) {
 			request, err := json.Marshal(p)
 			return [][]byte{[]byte(p.Name), request}, err
 		},
-		again: true, // the creation time comes from the view
+		needsFreshView: true, // the creation time comes from the view
 		validate: func() error {
 			var err error
-			if steps, err = policy.Check(p); err != nil {
+			if steps, err = policy.Validate(p); err != nil {
 				return err
 			}
 			token, _, err = s.cfg.Keys.Token(replica.KindPolicy, p.Name)
 			return err
 		},
-		build: func(at *published, now *fsmpb.Current) (*fsmpb.Command, error) {
+		build: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 			body := policyBody{Name: p.Name, SPIFFEID: p.SPIFFEID, Path: p.Path, Permissions: uint8(p.Permissions), Updated: s.cfg.Clock.Now().UTC()}
 			body.Created = body.Updated
 			if had, ok := at.policies.Get(p.Name); ok {
@@ -51,16 +51,16 @@ func (s *Store) PutPolicy(ctx context.Context, r Request, p secret.Policy) (Chan
 		},
 	})
 	if err != nil {
-		return Changed{}, err
+		return WriteResult{}, err
 	}
-	return Changed{Index: result.Index}, nil
+	return WriteResult{Index: result.Index}, nil
 }
 
 // DeletePolicy removes a policy. It returns CodeNotFound if there is no policy of this name.
-func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Changed, error) {
+func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (WriteResult, error) {
 	var token fsm.Token
-	result, err := s.change(ctx, r, change{
-		op: "policy.delete", acts: []act{{op: "policy.delete", object: name, on: secret.SystemPolicies, want: secret.Write}}, fingerprint: request(name),
+	result, err := s.write(ctx, r, writeOp{
+		op: "policy.delete", checks: []accessCheck{{op: "policy.delete", object: name, path: secret.SystemPolicies, permission: secret.Write}}, fingerprint: fingerprintOf(name),
 		validate: func() error {
 			_, err := secret.ParseName("policy name", name)
 			if err == nil {
@@ -68,27 +68,27 @@ func (s *Store) DeletePolicy(ctx context.Context, r Request, name string) (Chang
 			}
 			return err
 		},
-		build: func(at *published, now *fsmpb.Current) (*fsmpb.Command, error) {
+		build: func(at *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 			revision := policyRevision(at, now, token)
 			if revision == 0 {
-				return nil, errNoPolicy()
+				return nil, policyNotFoundError()
 			}
 			return &fsmpb.Command{Op: &fsmpb.Command_DeletePolicy{DeletePolicy: &fsmpb.DeletePolicy{Token: token[:], ExpectedRevision: revision}}}, nil
 		},
 	})
 	if err != nil {
-		return Changed{}, err
+		return WriteResult{}, err
 	}
-	return Changed{Index: result.Index}, nil
+	return WriteResult{Index: result.Index}, nil
 }
 
 // GetPolicy returns the policy of this name.
 func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.Policy, error) {
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.read(ctx, r, "policy.get", name, secret.SystemPolicies, secret.Read, func(p *published) error {
+	p, err := s.authorizeRead(ctx, r, "policy.get", name, secret.SystemPolicies, secret.Read, func(p *readState) error {
 		if _, ok := p.policies.Get(name); !ok {
-			return errNoPolicy()
+			return policyNotFoundError()
 		}
 		return nil
 	})
@@ -101,76 +101,76 @@ func (s *Store) GetPolicy(ctx context.Context, r Request, name string) (secret.P
 	if found, ok := p.policies.Get(name); ok {
 		return found, nil
 	}
-	return secret.Policy{}, errNoPolicy()
+	return secret.Policy{}, policyNotFoundError()
 }
 
 // ListPolicies returns all policies, sorted by name. The caller must not change the slice.
 func (s *Store) ListPolicies(ctx context.Context, r Request) ([]secret.Policy, error) {
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.read(ctx, r, "policy.list", "", secret.SystemPolicies, secret.List, nil)
+	p, err := s.authorizeRead(ctx, r, "policy.list", "", secret.SystemPolicies, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}
 	return p.policies.List(), nil
 }
 
-// Right is a permission on a path, and the role or policy that gives it.
-type Right struct {
+// Grant is a permission on a path, and the role or policy that gives it.
+type Grant struct {
 	Permission secret.Permission
-	By         string // empty for callers that may not read policies
+	GrantedBy  string // empty for callers that may not read policies
 }
 
-// maxSubject bounds the subject of a check in its audit record. It is the length of the longest SPIFFE id.
-const maxSubject = 2048
+// maxSubjectBytes bounds the subject of a check in its audit record. It is the length of the longest SPIFFE id.
+const maxSubjectBytes = 2048
 
-// Rights returns what an identity may do with a path. Every caller may ask about itself. Only a caller
+// EffectivePermissions returns what an identity may do with a path. Every caller may ask about itself. Only a caller
 // that may read policies may ask about others.
-func (s *Store) Rights(ctx context.Context, r Request, who secret.Caller, path string) ([]Right, error) {
+func (s *Store) EffectivePermissions(ctx context.Context, r Request, who secret.Caller, path string) ([]Grant, error) {
 	const op = "policy.check"
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.fresh(ctx)
+	p, err := s.linearizableState(ctx)
 	if err != nil {
-		return nil, s.refuse(r, op, path, err)
+		return nil, s.rejectBeforeAuthorization(r, op, path, err)
 	}
-	r.saw(p.view.Index())
+	r.setResponseIndex(p.view.Index())
 	reads := p.policies.Decide(r.Caller, secret.Read, secret.SystemPolicies)
-	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Path: path, Decision: audit.Allow, By: reads.By,
+	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Path: path, Decision: audit.DecisionAllow, GrantedBy: reads.GrantedBy,
 		Index: p.view.Index()}
 	if who.ID != r.Caller.ID {
-		a.Detail = "subject " + strings.ToValidUTF8(who.ID[:min(len(who.ID), maxSubject)], "")
+		a.Detail = "subject " + strings.ToValidUTF8(who.ID[:min(len(who.ID), maxSubjectBytes)], "")
 	}
 	switch {
 	case reads.Allowed:
-		err = s.record(r, a, false)
+		err = s.writeAudit(r, a, false)
 	case who.ID == r.Caller.ID: // this needs no right, so it must not fill the log
-		err = s.turnAway(r, a)
+		err = s.auditDenial(r, a)
 	default:
-		a.Decision = audit.Deny
-		err = cmp.Or(s.turnAway(r, a), error(denied()))
+		a.Decision = audit.DecisionDeny
+		err = cmp.Or(s.auditDenial(r, a), error(accessDeniedError()))
 	}
 	if err != nil {
 		return nil, err
 	}
-	if _, err := secret.ParsePath(path); err != nil && !secret.Path(path).Reserved() {
+	if _, err := secret.ParsePath(path); err != nil && !secret.Path(path).IsReserved() {
 		return nil, err
 	}
-	var rights []Right
+	var rights []Grant
 	for _, want := range []secret.Permission{secret.Read, secret.Write, secret.List, secret.Execute, secret.Super} {
-		d := p.policies.Decide(who, want, decidable(path))
+		d := p.policies.Decide(who, want, pathForAuthorization(path))
 		if !d.Allowed {
 			continue
 		}
 		if !reads.Allowed {
-			d.By = ""
+			d.GrantedBy = ""
 		}
-		rights = append(rights, Right{want, d.By})
+		rights = append(rights, Grant{want, d.GrantedBy})
 	}
 	return rights, nil
 }
 
-func policyRevision(at *published, now *fsmpb.Current, token fsm.Token) uint64 {
+func policyRevision(at *readState, now *fsmpb.Current, token fsm.Token) uint64 {
 	if now != nil {
 		return now.PolicyBodyRevision
 	}
@@ -180,6 +180,6 @@ func policyRevision(at *published, now *fsmpb.Current, token fsm.Token) uint64 {
 	return 0
 }
 
-func errNoPolicy() error {
+func policyNotFoundError() error {
 	return secret.Errorf(secret.CodeNotFound, "there is no policy of this name")
 }

@@ -14,10 +14,10 @@ import (
 
 // Changes of different policies at one peer take turns. They name the same revision, so otherwise most
 // of them would be refused and proposed again.
-func TestPoliciesTakeTurns(t *testing.T) {
+func TestPolicyWritesAreSerialized(t *testing.T) {
 	t.Parallel()
 	const writers, each = 16, 8
-	w := newWorld(t)
+	w := newFixture(t)
 	before := w.log.index
 	var wait sync.WaitGroup
 	for i := range writers {
@@ -41,8 +41,8 @@ func TestPoliciesTakeTurns(t *testing.T) {
 // if that change can matter to it.
 func TestPolicyPutBesideAnotherPeer(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	other := w.other()
+	w := newFixture(t)
+	other := w.newPeerStore()
 	reader := func(name string) secret.Policy {
 		return secret.Policy{Name: name, Permissions: secret.Read,
 			SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "web/"}}
@@ -80,9 +80,9 @@ func TestPolicyPutBesideAnotherPeer(t *testing.T) {
 
 func TestPolicyKeepsItsCreationTime(t *testing.T) {
 	t.Parallel()
-	w, want := newWorld(t), policyNamed("p")
+	w, want := newFixture(t), policyNamed("p")
 	want.CreatedAt = time.Unix(1, 0).UTC()
-	s := w.other(func(c *store.Config) { c.Now = func() time.Time { return want.UpdatedAt } })
+	s := w.newPeerStore(func(c *store.Config) { c.Now = func() time.Time { return want.UpdatedAt } })
 	for _, want.UpdatedAt = range []time.Time{want.CreatedAt, want.CreatedAt.Add(time.Hour)} {
 		wantCode(t, errOf(s.PutPolicy(ctx, su, policyNamed("p"))), "")
 		if got, err := s.ListPolicies(ctx, su); err != nil || !slices.Equal(got, []secret.Policy{want}) {

@@ -16,36 +16,36 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// published is everything that readers can see at one index. It never changes.
-type published struct {
-	view     *fsm.View
-	paths    *btree.BTreeG[named] // decrypted names, sorted
-	expiries *btree.BTreeG[expiring]
-	policies *policy.Set
-	quotas   map[string]uint64 // prefix → id; never changes
-	feed     feed
-	damaged  int // see Damaged
+// readState is everything that readers can see at one index. It never changes.
+type readState struct {
+	view         *fsm.View
+	paths        *btree.BTreeG[pathEntry] // decrypted names, sorted
+	expiries     *btree.BTreeG[expiryEntry]
+	policies     *policy.Set
+	quotas       map[string]uint64 // prefix → id; never changes
+	feed         eventFeed
+	damagedCount int // see DamagedRecords
 }
 
-type named struct {
+type pathEntry struct {
 	path  secret.Path
 	token fsm.Token
 }
 
-func byPath(a, b named) bool { return a.path < b.path }
+func lessByPath(a, b pathEntry) bool { return a.path < b.path }
 
-// token returns the token of the secret at path, without computing it.
-func (p *published) token(path string) (fsm.Token, bool) {
-	n, ok := p.paths.Get(named{path: secret.Path(path)})
+// lookupToken returns the token of the secret at path, without computing it.
+func (p *readState) lookupToken(path string) (fsm.Token, bool) {
+	n, ok := p.paths.Get(pathEntry{path: secret.Path(path)})
 	return n.token, ok
 }
 
-// observer derives publications from the deltas of the state machine. Its fields belong to the
+// statePublisher derives publications from the deltas of the state machine. Its fields belong to the
 // goroutine that builds the publications: first that of Open, then the apply goroutine.
-type observer struct {
+type statePublisher struct {
 	store *Store
 	ready chan struct{} // closed when the first publication is complete
-	next  published
+	next  readState
 	stop  func()
 
 	damaged map[fsm.Token]struct{} // current records that this peer cannot decrypt or understand
@@ -59,10 +59,10 @@ type observer struct {
 func (s *Store) Open() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.live != nil {
+	if s.publisher != nil {
 		return nil
 	}
-	o := &observer{store: s, ready: make(chan struct{})}
+	o := &statePublisher{store: s, ready: make(chan struct{})}
 	view, stop := s.cfg.Machine.Observe(o)
 	o.stop = stop
 	defer close(o.ready)
@@ -70,15 +70,15 @@ func (s *Store) Open() error {
 	// Check the seal only after the records were read. Code that removes the keys calls Close next.
 	// So either this check sees that the keys are gone, or that call of Close shuts the store
 	// again.
-	if view.Seal().Sealed || s.cfg.Keys.Sealed() {
+	if view.Seal().Sealed || s.cfg.Keys.IsSealed() {
 		stop()
-		return errSealed()
+		return sealedError()
 	}
-	s.live = o
-	s.public.Store(o.snapshot())
-	s.moved.fire()
-	s.watchers.tellAll()
-	s.watchers.tell(view.Index(), nil)
+	s.publisher = o
+	s.state.Store(o.snapshot())
+	s.stateChanged.broadcast()
+	s.watchers.notifyAll()
+	s.watchers.notify(view.Index(), nil)
 	if len(o.damaged) > 0 {
 		s.cfg.Logger.Error("some records could not be decrypted; they are not served", "records", len(o.damaged))
 	}
@@ -89,73 +89,73 @@ func (s *Store) Open() error {
 // keys.
 func (s *Store) Close() {
 	s.mu.Lock()
-	o := s.live
-	s.live = nil
-	s.public.Store(nil)
+	o := s.publisher
+	s.publisher = nil
+	s.state.Store(nil)
 	s.mu.Unlock()
-	s.moved.fire()
-	s.watchers.tellAll()
+	s.stateChanged.broadcast()
+	s.watchers.notifyAll()
 	if o != nil {
 		o.stop()
 	}
 }
 
-// Damaged returns how many current records this peer cannot decrypt.
-func (s *Store) Damaged() int {
-	if p := s.public.Load(); p != nil {
-		return p.damaged
+// DamagedRecords returns how many current records this peer cannot decrypt.
+func (s *Store) DamagedRecords() int {
+	if p := s.state.Load(); p != nil {
+		return p.damagedCount
 	}
 	return 0
 }
 
 // Changed publishes the state after one entry.
-func (o *observer) Changed(d fsm.Delta) {
+func (o *statePublisher) Changed(d fsm.Delta) {
 	<-o.ready
 	var events []Event
 	if d.Reset {
 		o.reset(d.View)
 	} else {
-		o.follow(d)
-		events = o.events(d)
+		o.applyDelta(d)
+		events = o.eventsFromDelta(d)
 		o.next.feed.add(events)
 	}
 	o.store.mu.Lock()
 	defer o.store.mu.Unlock()
-	defer o.store.moved.fire()
+	defer o.store.stateChanged.broadcast()
 	switch {
-	case o.store.live != o:
+	case o.store.publisher != o:
 	case d.View.Seal().Sealed: // sealed by an operator: this view and later ones are not served
-		o.store.live = nil
-		o.store.public.Store(nil)
-		o.store.watchers.tellAll()
+		o.store.publisher = nil
+		o.store.state.Store(nil)
+		o.store.watchers.notifyAll()
 		o.stop()
 	default:
-		o.store.public.Store(o.snapshot())
+		o.store.state.Store(o.snapshot())
 		if d.Reset || len(d.Policies) > 0 {
-			o.store.watchers.tellAll()
+			o.store.watchers.notifyAll()
 		}
-		o.store.watchers.tell(d.View.Index(), events)
+		o.store.watchers.notify(d.View.Index(), events)
 	}
 }
 
 // snapshot returns an immutable copy of the publication under construction.
-func (o *observer) snapshot() *published {
+func (o *statePublisher) snapshot() *readState {
 	p := o.next
 	p.paths, p.expiries = o.next.paths.Copy(), o.next.expiries.Copy()
-	p.damaged = len(o.damaged) + len(p.view.Quotas()) - len(p.quotas)
+	p.damagedCount = len(o.damaged) + len(p.view.Quotas()) - len(p.quotas)
 	return &p
 }
 
 // reset derives the next publication from a state that may differ in everything.
-func (o *observer) reset(view *fsm.View) {
-	if !o.adjustIndexes(view) {
+func (o *statePublisher) reset(view *fsm.View) {
+	if !o.updateIndexes(view) {
 		o.buildIndexes(view)
 	}
-	o.next.view, o.next.feed = view, feed{floor: view.Index()}
-	o.next.quotas = o.quotas(view)
+	o.next.view, o.next.feed = view, eventFeed{compactedIndex: view.Index()}
+	o.next.quotas = o.decryptQuotas(view)
 	var compiled []*policy.Compiled
 	for record := range view.Policies() {
-		if p := o.policy(record); p != nil {
+		if p := o.compilePolicy(record); p != nil {
 			compiled = append(compiled, p)
 		} else {
 			o.damaged[fsm.Token(record.Token)] = struct{}{}
@@ -165,18 +165,18 @@ func (o *observer) reset(view *fsm.View) {
 }
 
 // buildIndexes makes new indexes of names and expiries. It decrypts every name.
-func (o *observer) buildIndexes(view *fsm.View) {
+func (o *statePublisher) buildIndexes(view *fsm.View) {
 	o.damaged = map[fsm.Token]struct{}{}
-	o.next.paths, o.next.expiries = btree.NewBTreeGOptions(byPath, btree.Options{NoLocks: true}), newExpiries()
+	o.next.paths, o.next.expiries = btree.NewBTreeGOptions(lessByPath, btree.Options{NoLocks: true}), newExpiryIndex()
 	for record := range view.Secrets() {
-		o.name(record)
-		o.expire(nil, record)
+		o.indexPath(record)
+		o.updateExpiries(nil, record)
 	}
 }
 
-// adjustIndexes changes the indexes of the previous view into those of view. It decrypts only the
+// updateIndexes changes the indexes of the previous view into those of view. It decrypts only the
 // names that differ, because requests wait meanwhile. If it returns false, the indexes are unusable.
-func (o *observer) adjustIndexes(view *fsm.View) bool {
+func (o *statePublisher) updateIndexes(view *fsm.View) bool {
 	previous := o.next.view
 	if previous == nil || len(o.damaged) > 0 {
 		return false
@@ -186,13 +186,13 @@ func (o *observer) adjustIndexes(view *fsm.View) bool {
 		if now == old {
 			continue
 		}
-		o.expire(old, nil)
+		o.updateExpiries(old, nil)
 		if !bytes.Equal(old.Name, now.GetName()) {
-			path, ok := o.store.nameOf(old)
+			path, ok := o.store.decryptPath(old)
 			if !ok {
 				return false
 			}
-			o.next.paths.Delete(named{path: path})
+			o.next.paths.Delete(pathEntry{path: path})
 		}
 	}
 	for now := range view.Secrets() {
@@ -200,27 +200,27 @@ func (o *observer) adjustIndexes(view *fsm.View) bool {
 		if now == old {
 			continue
 		}
-		o.expire(nil, now)
+		o.updateExpiries(nil, now)
 		if !bytes.Equal(old.GetName(), now.Name) {
-			o.name(now)
+			o.indexPath(now)
 		}
 	}
 	return true
 }
 
-func (o *observer) follow(d fsm.Delta) {
+func (o *statePublisher) applyDelta(d fsm.Delta) {
 	o.next.view = d.View
 	if d.Quotas {
-		o.next.quotas = o.quotas(d.View)
+		o.next.quotas = o.decryptQuotas(d.View)
 	}
 	for _, c := range d.Secrets {
-		o.expire(c.Old, c.New)
+		o.updateExpiries(c.Old, c.New)
 		switch {
 		case c.Old == nil && c.New != nil:
-			o.name(c.New)
+			o.indexPath(c.New)
 		case c.Old != nil && c.New == nil:
-			if path, ok := o.store.nameOf(c.Old); ok {
-				o.next.paths.Delete(named{path: path})
+			if path, ok := o.store.decryptPath(c.Old); ok {
+				o.next.paths.Delete(pathEntry{path: path})
 			}
 			delete(o.damaged, fsm.Token(c.Old.Token))
 		}
@@ -232,7 +232,7 @@ func (o *observer) follow(d fsm.Delta) {
 	var drop []string
 	for _, c := range d.Policies {
 		if c.New != nil {
-			if p := o.policy(c.New); p != nil {
+			if p := o.compilePolicy(c.New); p != nil {
 				delete(o.damaged, fsm.Token(c.New.Token))
 				put = append(put, p)
 				continue
@@ -242,7 +242,7 @@ func (o *observer) follow(d fsm.Delta) {
 			delete(o.damaged, fsm.Token(c.Old.Token))
 		}
 		if c.Old != nil { // deleted, or replaced by a policy that cannot be read and so grants nothing
-			if p := o.policy(c.Old); p != nil {
+			if p := o.compilePolicy(c.Old); p != nil {
 				drop = append(drop, p.Name)
 			}
 		}
@@ -250,17 +250,17 @@ func (o *observer) follow(d fsm.Delta) {
 	o.next.policies = o.next.policies.With(put, drop)
 }
 
-// name adds the decrypted name of a secret to the index.
-func (o *observer) name(record *fsmpb.Secret) {
-	if path, ok := o.store.nameOf(record); ok {
-		o.next.paths.Set(named{path, fsm.Token(record.Token)})
+// indexPath adds the decrypted name of a secret to the index.
+func (o *statePublisher) indexPath(record *fsmpb.Secret) {
+	if path, ok := o.store.decryptPath(record); ok {
+		o.next.paths.Set(pathEntry{path, fsm.Token(record.Token)})
 	} else {
 		o.damaged[fsm.Token(record.Token)] = struct{}{}
 	}
 }
 
-// nameOf decrypts the path of a secret. record may be nil.
-func (s *Store) nameOf(record *fsmpb.Secret) (path secret.Path, ok bool) {
+// decryptPath decrypts the path of a secret. record may be nil.
+func (s *Store) decryptPath(record *fsmpb.Secret) (path secret.Path, ok bool) {
 	if record == nil {
 		return "", false
 	}
@@ -271,12 +271,12 @@ func (s *Store) nameOf(record *fsmpb.Secret) (path secret.Path, ok bool) {
 	return secret.Path(plain), true
 }
 
-func (o *observer) policy(record *fsmpb.Policy) *policy.Compiled {
+func (o *statePublisher) compilePolicy(record *fsmpb.Policy) *policy.Compiled {
 	plain, err := o.store.cfg.Keys.Decrypt(replica.KindPolicy, fsm.Token(record.Token), 0, record.Body)
 	if err == nil {
 		var body policyBody
 		if json.Unmarshal(plain, &body) == nil {
-			if p, err := policy.Compile(body.policy()); err == nil {
+			if p, err := policy.Compile(body.toPolicy()); err == nil {
 				return p
 			}
 		}
@@ -294,13 +294,13 @@ type policyBody struct {
 	Updated     time.Time      `json:"updated"`
 }
 
-func (b policyBody) policy() secret.Policy {
+func (b policyBody) toPolicy() secret.Policy {
 	return secret.Policy{Name: b.Name, SPIFFEID: b.SPIFFEID, Path: b.Path,
 		Permissions: secret.Permission(b.Permissions), CreatedAt: b.Created, UpdatedAt: b.Updated}
 }
 
-// hash returns the SHA-256 of domain and parts, each with its length before it.
-func hash(domain string, parts ...[]byte) [sha256.Size]byte {
+// hashWithDomain returns the SHA-256 of domain and parts, each with its length before it.
+func hashWithDomain(domain string, parts ...[]byte) [sha256.Size]byte {
 	h := sha256.New()
 	var n [8]byte
 	for _, part := range append([][]byte{[]byte(domain)}, parts...) {

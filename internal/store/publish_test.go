@@ -16,7 +16,7 @@ import (
 // After the whole state was replaced, an open store has the same indexes as one that opens then.
 func TestIndexesAfterAReset(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	write := func(paths ...string) {
 		for _, path := range paths {
 			_, err := w.PutMetadata(ctx, su, path, store.MetadataChange{DeleteAfter: ptr(time.Hour)})
@@ -43,7 +43,7 @@ func TestIndexesAfterAReset(t *testing.T) {
 	if names := w.names(); !slices.Equal(names, []string{"changed", "equal", "made-again", "purged"}) {
 		t.Error(names)
 	}
-	if got, want := store.Indexes(w.Store), store.Indexes(w.other()); !reflect.DeepEqual(got, want) {
+	if got, want := store.Indexes(w.Store), store.Indexes(w.newPeerStore()); !reflect.DeepEqual(got, want) {
 		t.Errorf("indexes %v, want %v", got, want)
 	}
 }
@@ -51,13 +51,13 @@ func TestIndexesAfterAReset(t *testing.T) {
 // Lists and watches omit a damaged name. The peer reports it when it opens, and retries at a reset.
 func TestDamagedNameIsOmittedUntilItDecrypts(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	check := func(damaged int, names ...string) {
 		t.Helper()
 		var logged bytes.Buffer
-		w.other(func(c *store.Config) { c.Logger = slog.New(slog.NewTextHandler(&logged, nil)) })
-		if w.Damaged() != damaged || !slices.Equal(w.names(), names) || (logged.Len() > 0) != (damaged > 0) {
-			t.Errorf("%d damaged, %q, log %q", w.Damaged(), w.names(), &logged)
+		w.newPeerStore(func(c *store.Config) { c.Logger = slog.New(slog.NewTextHandler(&logged, nil)) })
+		if w.DamagedRecords() != damaged || !slices.Equal(w.names(), names) || (logged.Len() > 0) != (damaged > 0) {
+			t.Errorf("%d damaged, %q, log %q", w.DamagedRecords(), w.names(), &logged)
 		}
 	}
 	var without, with bytes.Buffer
@@ -70,7 +70,7 @@ func TestDamagedNameIsOmittedUntilItDecrypts(t *testing.T) {
 	check(1, "a")
 	wantCode(t, w.Open(), "") // an open store keeps its feed
 	if b := w.watch(su, store.WatchQuery{After: from}); len(b.Events) != 0 {
-		t.Error(told(b))
+		t.Error(describeEvents(b))
 	}
 	w.keys.lost = ""
 	wantCode(t, w.machine.View().WriteSnapshot(&with), "")
@@ -83,20 +83,20 @@ func TestDamagedNameIsOmittedUntilItDecrypts(t *testing.T) {
 
 func TestSealedStoreDecryptsNothing(t *testing.T) {
 	t.Parallel()
-	for name, seal := range map[string]func(*world, *store.Store){
-		"closed": func(_ *world, s *store.Store) { s.Close(); s.Close() },
-		"sealed by an operator": func(w *world, s *store.Store) {
+	for name, seal := range map[string]func(*fixture, *store.Store){
+		"closed": func(_ *fixture, s *store.Store) { s.Close(); s.Close() },
+		"sealed by an operator": func(w *fixture, s *store.Store) {
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true}}})
 			wantCode(t, s.Open(), secret.CodeSealed)
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{ExpectedGeneration: 1}}})
 			wantCode(t, w.Open(), "")
 		},
 	} {
-		w := newWorld(t)
-		s, f := w.faulty()
+		w := newFixture(t)
+		s, f := w.newFaultyStore()
 		seal(w, s)
 		f.left = 1
-		if w.put("a", "1"); f.failed != "" || !s.Sealed() || s.Damaged() != 0 {
+		if w.put("a", "1"); f.failed != "" || !s.Sealed() || s.DamagedRecords() != 0 {
 			t.Errorf("%s: it called %q; sealed: %t", name, f.failed, s.Sealed())
 		}
 	}

@@ -25,14 +25,14 @@ type Quota struct {
 	UsedBytes, UsedSecrets uint64
 }
 
-// within reports whether path is prefix, or below it.
-func within(path, prefix string) bool {
+// isWithinPrefix reports whether path is prefix, or below it.
+func isWithinPrefix(path, prefix string) bool {
 	rest, ok := strings.CutPrefix(path, prefix)
 	return ok && (rest == "" || rest[0] == '/')
 }
 
-// quotas decrypts the prefixes of all quotas. It leaves out those that do not open.
-func (o *observer) quotas(view *fsm.View) map[string]uint64 {
+// decryptQuotas decrypts the prefixes of all quotas. It leaves out those that do not open.
+func (o *statePublisher) decryptQuotas(view *fsm.View) map[string]uint64 {
 	found := map[string]uint64{}
 	for _, q := range view.Quotas() {
 		if prefix, err := o.store.cfg.Keys.Decrypt(replica.KindQuota, fsm.Token(q.Token), 0, q.Name); err == nil {
@@ -42,8 +42,8 @@ func (o *observer) quotas(view *fsm.View) map[string]uint64 {
 	return found
 }
 
-// quotaOf returns the id of the quota that a path counts towards, or 0. There is at most one.
-func (p *published) quotaOf(path string) uint64 {
+// quotaIDFor returns the id of the quota that a path counts towards, or 0. There is at most one.
+func (p *readState) quotaIDFor(path string) uint64 {
 	for end := range len(path) {
 		if path[end] == '/' && p.quotas[path[:end]] != 0 {
 			return p.quotas[path[:end]]
@@ -54,13 +54,13 @@ func (p *published) quotaOf(path string) uint64 {
 
 // PutQuota limits the size and the number of the secrets at prefix and below it. It replaces the
 // limits of that prefix. The caller needs the right to write policies.
-func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (Changed, error) {
+func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, error) {
 	var token fsm.Token
-	result, err := s.change(ctx, r, change{
-		op: "quota.put", acts: []act{{op: "quota.put", object: q.Prefix, on: secret.SystemPolicies, want: secret.Write}}, again: true,
-		fingerprint: request(q.Prefix, strconv.FormatUint(q.MaxBytes, 10), strconv.FormatUint(q.MaxSecrets, 10)),
+	result, err := s.write(ctx, r, writeOp{
+		op: "quota.put", checks: []accessCheck{{op: "quota.put", object: q.Prefix, path: secret.SystemPolicies, permission: secret.Write}}, needsFreshView: true,
+		fingerprint: fingerprintOf(q.Prefix, strconv.FormatUint(q.MaxBytes, 10), strconv.FormatUint(q.MaxSecrets, 10)),
 		validate: func() (err error) {
-			if err := writable(q.Prefix); err != nil {
+			if err := validateWritablePath(q.Prefix); err != nil {
 				return err
 			}
 			if q.MaxBytes == 0 && q.MaxSecrets == 0 {
@@ -72,9 +72,9 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (Changed, erro
 			token, _, err = s.cfg.Keys.Token(replica.KindQuota, q.Prefix)
 			return err
 		},
-		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			for other := range p.quotas {
-				if other != q.Prefix && (within(other, q.Prefix) || within(q.Prefix, other)) {
+				if other != q.Prefix && (isWithinPrefix(other, q.Prefix) || isWithinPrefix(q.Prefix, other)) {
 					return nil, &secret.Error{Code: secret.CodeConflict, Subject: "quota", Message: "quotas do not overlap, and there is one above or below this path"}
 				}
 			}
@@ -87,49 +87,49 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (Changed, erro
 		},
 	})
 	if err != nil {
-		return Changed{}, err
+		return WriteResult{}, err
 	}
 	// Count at once, so that the next answer shows the use. If that fails, the leader does it.
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	if _, err := s.fresh(ctx); err == nil {
-		_ = s.CountQuotas(ctx)
+	if _, err := s.linearizableState(ctx); err == nil {
+		_ = s.AssignQuotas(ctx)
 	}
-	return Changed{Index: result.Index}, nil
+	return WriteResult{Index: result.Index}, nil
 }
 
-// RunQuotas calls CountQuotas each second while this peer leads. It returns when ctx ends.
-func (s *Store) RunQuotas(ctx context.Context, leads func() bool) {
+// RunQuotaAssignment calls AssignQuotas each second while this peer leads. It returns when ctx ends.
+func (s *Store) RunQuotaAssignment(ctx context.Context, leads func() bool) {
 	for wait.Sleep(ctx, time.Second) {
 		if s.Sealed() || !leads() {
 			continue
 		}
-		if err := s.CountQuotas(ctx); err != nil {
+		if err := s.AssignQuotas(ctx); err != nil {
 			s.cfg.Logger.Warn("not all secrets count to their quotas yet; it is tried again", "error", err)
 		}
 	}
 }
 
-// CountQuotas makes secrets count towards their quota that are older than it, or came from a restore.
-// All others count from their put on. CountQuotas returns at once if the quotas have not changed since
+// AssignQuotas makes secrets count towards their quota that are older than it, or came from a restore.
+// All others count from their put on. AssignQuotas returns at once if the quotas have not changed since
 // it last completed.
-func (s *Store) CountQuotas(ctx context.Context) error {
-	ctx, cancel := s.bounded(ctx)
+func (s *Store) AssignQuotas(ctx context.Context) error {
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.current()
+	p, err := s.localState()
 	if err != nil {
 		return err
 	}
 	revision := p.view.QuotaRevision()
-	if s.counted.Load() == revision {
+	if s.assignedQuotaRevision.Load() == revision {
 		return nil
 	}
 	for prefix, id := range p.quotas {
-		uncounted, err := s.uncounted(ctx, p, prefix, id)
+		uncounted, err := s.findUnassignedSecrets(ctx, p, prefix, id)
 		if err != nil {
 			return err
 		}
-		for tokens := range slices.Chunk(uncounted, fsm.MaxAssigned) {
+		for tokens := range slices.Chunk(uncounted, fsm.MaxAssignedSecrets) {
 			encoded, err := fsm.Encode(&fsmpb.Command{Op: &fsmpb.Command_AssignQuota{AssignQuota: &fsmpb.AssignQuota{Id: id, Tokens: tokens}}})
 			if err != nil {
 				return err
@@ -143,22 +143,22 @@ func (s *Store) CountQuotas(ctx context.Context) error {
 			}
 		}
 	}
-	s.counted.Store(revision)
+	s.assignedQuotaRevision.Store(revision)
 	return nil
 }
 
-// uncounted returns the tokens of the secrets below a prefix that do not count to its quota. It looks
+// findUnassignedSecrets returns the tokens of the secrets below a prefix that do not count to its quota. It looks
 // at many secrets in turns with other long requests.
-func (s *Store) uncounted(ctx context.Context, p *published, prefix string, id uint64) (tokens [][]byte, err error) {
+func (s *Store) findUnassignedSecrets(ctx context.Context, p *readState, prefix string, id uint64) (tokens [][]byte, err error) {
 	from := secret.Path(prefix)
 	look := func() (more bool) {
 		seen := 0
-		p.paths.Ascend(named{path: from}, func(n named) bool {
+		p.paths.Ascend(pathEntry{path: from}, func(n pathEntry) bool {
 			if seen++; seen > 100 {
 				from, more = n.path, true
 				return false
 			}
-			if record, ok := p.view.Secret(n.token); ok && record.Quota != id && within(string(n.path), prefix) {
+			if record, ok := p.view.Secret(n.token); ok && record.Quota != id && isWithinPrefix(string(n.path), prefix) {
 				tokens = append(tokens, record.Token)
 			}
 			return strings.HasPrefix(string(n.path), prefix)
@@ -166,17 +166,17 @@ func (s *Store) uncounted(ctx context.Context, p *published, prefix string, id u
 		return more
 	}
 	if look() {
-		err = s.cfg.Turns.Work(ctx, "quotas", look)
+		err = s.cfg.Scheduler.RunInSlices(ctx, "quotas", look)
 	}
 	return tokens, err
 }
 
 // DeleteQuota removes the limits of a prefix.
-func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Changed, error) {
-	result, err := s.change(ctx, r, change{
-		op: "quota.delete", acts: []act{{op: "quota.delete", object: prefix, on: secret.SystemPolicies, want: secret.Write}}, again: true,
-		fingerprint: request(prefix),
-		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (WriteResult, error) {
+	result, err := s.write(ctx, r, writeOp{
+		op: "quota.delete", checks: []accessCheck{{op: "quota.delete", object: prefix, path: secret.SystemPolicies, permission: secret.Write}}, needsFreshView: true,
+		fingerprint: fingerprintOf(prefix),
+		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			if _, ok := p.quotas[prefix]; !ok {
 				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota of this path")
 			}
@@ -185,16 +185,16 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Chan
 		},
 	})
 	if err != nil {
-		return Changed{}, err
+		return WriteResult{}, err
 	}
-	return Changed{Index: result.Index}, nil
+	return WriteResult{Index: result.Index}, nil
 }
 
 // ListQuotas returns all quotas with their use, sorted by prefix.
 func (s *Store) ListQuotas(ctx context.Context, r Request) ([]Quota, error) {
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.read(ctx, r, "quota.list", "", secret.SystemPolicies, secret.List, nil)
+	p, err := s.authorizeRead(ctx, r, "quota.list", "", secret.SystemPolicies, secret.List, nil)
 	if err != nil {
 		return nil, err
 	}

@@ -15,7 +15,7 @@ import (
 // Quotas count what is there and what comes, on every peer, and refuse only what grows them.
 func TestQuotas(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	write := func(path string) error { _, err := w.PutSecret(ctx, su, path, values("x"), nil); return err }
 	for _, path := range []string{"t/a/1", "t/a/2", "t/ab", "t/a"} {
 		if err := write(path); err != nil {
@@ -25,7 +25,7 @@ func TestQuotas(t *testing.T) {
 	if _, err := w.PutQuota(ctx, su, store.Quota{Prefix: "t/a", MaxSecrets: 4}); err != nil {
 		t.Fatal(err)
 	}
-	other := w.other()
+	other := w.newPeerStore()
 	for i, path := range []string{"t/a/b/c", "t/a/3", "t/b", "t/a/1"} {
 		_, err := other.PutSecret(ctx, su, path, values("y"), nil)
 		if (err == nil) != (i != 1) {
@@ -60,7 +60,7 @@ func TestQuotas(t *testing.T) {
 // If a peer sets a quota and cannot count the existing secrets, the leader does it.
 func TestQuotaIsCountedLater(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	const secrets = 150
 	for i := range secrets {
 		w.put(fmt.Sprint("t/", i), "x")
@@ -83,25 +83,25 @@ func TestQuotaIsCountedLater(t *testing.T) {
 	if _, err := w.PutQuota(ctx, su, store.Quota{Prefix: "t", MaxSecrets: 1}); err != nil || used() != 0 {
 		t.Fatal(err, used())
 	}
-	var long timeslice.Turns
-	leader := w.other(func(c *store.Config) { c.Turns = &long })
-	if err := leader.CountQuotas(ctx); err == nil || used() != 0 {
+	var long timeslice.Scheduler
+	leader := w.newPeerStore(func(c *store.Config) { c.Scheduler = &long })
+	if err := leader.AssignQuotas(ctx); err == nil || used() != 0 {
 		t.Fatal(err, used())
 	}
 	w.log.fail = nil
-	err := long.Take(ctx, "another", func() { // counting takes turns with other long requests
+	err := long.RunSlice(ctx, "another", func() { // counting takes turns with other long requests
 		short, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
 		defer cancel()
-		wantCode(t, leader.CountQuotas(short), secret.CodeOverloaded)
+		wantCode(t, leader.AssignQuotas(short), secret.CodeOverloaded)
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := leader.CountQuotas(ctx); err != nil || used() != secrets {
+	if err := leader.AssignQuotas(ctx); err != nil || used() != secrets {
 		t.Fatal(err, used())
 	}
 	index := w.machine.View().Index()
-	if err := leader.CountQuotas(ctx); err != nil || w.machine.View().Index() != index {
+	if err := leader.AssignQuotas(ctx); err != nil || w.machine.View().Index() != index {
 		t.Error("counted again: ", err)
 	}
 }
@@ -109,7 +109,7 @@ func TestQuotaIsCountedLater(t *testing.T) {
 // A secret without a value counts too, and so does one at the prefix itself.
 func TestQuotasAreListedInOrderWithTheirUse(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, prefix := range []string{"c", "ab", "a", "b"} {
 		wantCode(t, errOf(w.PutQuota(ctx, su, store.Quota{Prefix: prefix, MaxSecrets: 2})), "")
 	}

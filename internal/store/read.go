@@ -25,43 +25,43 @@ type Value struct {
 	Index   uint64 // index of the view that it was read from
 }
 
-// read is the common first part of all reads: view, decision, audit. The caller must read only
+// authorizeRead is the common first part of all reads: view, decision, audit. The caller must read only
 // from the publication that it returns.
 //
 // look, if not nil, returns CodeNotFound if the requested object is missing. A denial or a
 // missing object is confirmed after a read-index round, whatever the level.
-func (s *Store) read(ctx context.Context, r Request, op, object string, on secret.Path, want secret.Permission, look func(*published) error) (*published, error) {
-	p, fresh, err := s.view(ctx, r)
+func (s *Store) authorizeRead(ctx context.Context, r Request, op, object string, on secret.Path, want secret.Permission, look func(*readState) error) (*readState, error) {
+	p, fresh, err := s.stateForRead(ctx, r)
 	for {
 		if err != nil {
-			return nil, s.refuse(r, op, object, err)
+			return nil, s.rejectBeforeAuthorization(r, op, object, err)
 		}
 		d := p.policies.Decide(r.Caller, want, on)
 		if !fresh && (!d.Allowed || look != nil && secret.CodeOf(look(p)) == secret.CodeNotFound) {
 			fresh = true
-			p, err = s.fresh(ctx)
+			p, err = s.linearizableState(ctx)
 			continue
 		}
-		r.saw(p.view.Index())
+		r.setResponseIndex(p.view.Index())
 		if !d.Allowed {
 			return nil, s.deny(r, op, object, p)
 		}
-		return p, s.record(r, audit.Record{Op: op, Phase: audit.PhaseDecision, Path: object, Decision: audit.Allow, By: d.By, Index: p.view.Index()}, false)
+		return p, s.writeAudit(r, audit.Record{Op: op, Phase: audit.PhaseDecision, Path: object, Decision: audit.DecisionAllow, GrantedBy: d.GrantedBy, Index: p.view.Index()}, false)
 	}
 }
 
 // GetSecret returns a version of a secret; 0 means the current one. It returns CodeNotFound if the secret
 // or the version does not exist, or if the version is deleted.
 func (s *Store) GetSecret(ctx context.Context, r Request, path string, version secret.Version) (Value, error) {
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	find := func(p *published) (record *fsmpb.Secret, v *fsmpb.Version, err error) {
-		if record, err = s.find(p, path); err == nil {
-			v, err = readable(r, record, version)
+	find := func(p *readState) (record *fsmpb.Secret, v *fsmpb.Version, err error) {
+		if record, err = s.findSecret(p, path); err == nil {
+			v, err = findReadableVersion(r, record, version)
 		}
 		return record, v, err
 	}
-	p, err := s.read(ctx, r, "secret.get", path, decidable(path), secret.Read, func(p *published) error {
+	p, err := s.authorizeRead(ctx, r, "secret.get", path, pathForAuthorization(path), secret.Read, func(p *readState) error {
 		_, _, err := find(p)
 		return err
 	})
@@ -77,20 +77,20 @@ func (s *Store) GetSecret(ctx context.Context, r Request, path string, version s
 		return Value{}, err
 	}
 	object, binary, err := secret.ParsePlaintext(plain)
-	return Value{object, binary, secret.Version(v.Version), instant(v.Created), p.view.Index()}, err
+	return Value{object, binary, secret.Version(v.Version), timeFromUnixNano(v.Created), p.view.Index()}, err
 }
 
-// find validates path and returns its record. Call it only after authorisation: a refusal of a
+// findSecret validates path and returns its record. Call it only after authorisation: a refusal of a
 // path must tell strangers nothing.
-func (s *Store) find(p *published, path string) (*fsmpb.Secret, error) {
+func (s *Store) findSecret(p *readState, path string) (*fsmpb.Secret, error) {
 	if _, err := secret.ParsePath(path); err != nil {
 		return nil, err
 	}
 	// If the keys are gone, the audit record of this request may lack the path.
-	if s.cfg.Keys.Sealed() {
-		return nil, errSealed()
+	if s.cfg.Keys.IsSealed() {
+		return nil, sealedError()
 	}
-	token, ok := p.token(path)
+	token, ok := p.lookupToken(path)
 	if !ok { // there is no such secret, or its name is damaged
 		var err error
 		if token, _, err = s.cfg.Keys.Token(replica.KindValue, path); err != nil {
@@ -100,18 +100,18 @@ func (s *Store) find(p *published, path string) (*fsmpb.Secret, error) {
 	if record, ok := p.view.Secret(token); ok {
 		return record, nil
 	}
-	return nil, errNoSecret()
+	return nil, secretNotFoundError()
 }
 
-func errNoSecret() error {
+func secretNotFoundError() error {
 	return secret.Errorf(secret.CodeNotFound, "there is no secret at this path")
 }
 
-// readable returns the version that a request asks for; 0 means the current one.
-func readable(r Request, record *fsmpb.Secret, version secret.Version) (*fsmpb.Version, error) {
+// findReadableVersion returns the version that a request asks for; 0 means the current one.
+func findReadableVersion(r Request, record *fsmpb.Secret, version secret.Version) (*fsmpb.Version, error) {
 	n := uint64(version)
 	if n == 0 {
-		n = current(r, record)
+		n = currentVersion(r, record)
 	}
 	for _, v := range slices.Backward(record.Versions) { // most requests ask for the newest
 		if v.Version == n && v.Deleted == 0 {
@@ -127,33 +127,33 @@ func readable(r Request, record *fsmpb.Secret, version secret.Version) (*fsmpb.V
 	switch {
 	case len(record.Versions) == 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no value yet")
-	case r.Spike && n == 0:
+	case r.SkipDeletedVersions && n == 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "all versions of the secret are deleted; undelete one first")
-	case r.Spike || version != 0:
+	case r.SkipDeletedVersions || version != 0:
 		return nil, secret.Errorf(secret.CodeNotFound, "the secret has no live version %d", n)
 	}
 	return nil, &secret.Error{Code: secret.CodeNotFound, Reason: secret.ReasonDeleted, Readable: live,
 		Message: fmt.Sprintf("the newest version of the secret, %d, is deleted", fsm.NextVersion(record)-1)}
 }
 
-// current returns the number of the current version, or 0 if there is none.
-func current(r Request, record *fsmpb.Secret) uint64 {
-	if r.Spike {
+// currentVersion returns the number of the current version, or 0 if there is none.
+func currentVersion(r Request, record *fsmpb.Secret) uint64 {
+	if r.SkipDeletedVersions {
 		return record.Current
 	}
 	return fsm.NextVersion(record) - 1
 }
 
-// decidable returns the path for a decision before the path is validated. For a path that is
+// pathForAuthorization returns the path for a decision before the path is validated. For a path that is
 // too long for patterns, it returns "", which no policy matches.
-func decidable(path string) secret.Path {
+func pathForAuthorization(path string) secret.Path {
 	if len(path) > secret.MaxPathBytes {
 		return ""
 	}
 	return secret.Path(path)
 }
 
-func instant(unixNano int64) time.Time {
+func timeFromUnixNano(unixNano int64) time.Time {
 	if unixNano == 0 {
 		return time.Time{}
 	}

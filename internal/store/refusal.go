@@ -10,7 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// settle decides how to report a refused change.
+// finalizeRefusal decides how to report a refused change.
 //
 // "Refused" promises that the change never happens. But an earlier attempt may still be in
 // flight: in the socket of a peer that hangs, or in the queue of a leader. So settle first
@@ -20,52 +20,52 @@ import (
 // If an earlier attempt was already made, its result is the answer. If the refusal cannot be
 // recorded, the outcome is unknown. A first attempt has no earlier ones, so it is refused
 // without a record.
-func (w *writing) settle(ctx context.Context, err error) (*fsmpb.Result, error) {
+func (w *writeAttempt) finalizeRefusal(ctx context.Context, err error) (*fsmpb.Result, error) {
 	denied := errors.Is(err, errDenied)
 	if denied {
-		err = w.denial()
+		err = w.deniedError()
 	}
 	var refused *secret.Error
-	if !errors.As(err, &refused) || refused.Settled || !refuses(refused.Code) || w.identify() != nil || !denied && w.sign() != nil {
+	if !errors.As(err, &refused) || refused.Settled || !isRefusalCode(refused.Code) || w.assignWriteID() != nil || !denied && w.bindWriteIDToRequest() != nil {
 		return nil, err
 	}
-	result := w.remembered(denied)
+	result := w.earlierResult(denied)
 	if result == nil {
-		if !w.contested() {
+		if !w.mayHaveOtherAttempt() {
 			return nil, refused
 		}
-		if !w.store.refusals.take(w.r.Caller.ID, w.store.cfg.Now()) {
-			return nil, unknownOutcome(refused)
+		if !w.store.refusalLimiter.allow(w.req.Caller.ID, w.store.cfg.Now()) {
+			return nil, unknownOutcomeError(refused)
 		}
-		if err := w.sign(); err != nil {
-			return nil, unknownOutcome(err)
+		if err := w.bindWriteIDToRequest(); err != nil {
+			return nil, unknownOutcomeError(err)
 		}
-		ctx, cancel := lasting(ctx)
+		ctx, cancel := detachWithDeadline(ctx)
 		defer cancel()
-		command := &fsmpb.Command{WriteId: w.id, TimeUnixNano: w.store.cfg.Clock.Now().UnixNano(), Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{
+		command := &fsmpb.Command{WriteId: w.writeID, TimeUnixNano: w.store.cfg.Clock.Now().UnixNano(), Op: &fsmpb.Command_RefuseWrite{RefuseWrite: &fsmpb.RefuseWrite{
 			Refusal: &fsmpb.Refusal{Code: string(refused.Code), Current: uint64(refused.Current), Operation: uint32(refused.Operation)}}}}
 		if result, err = w.propose(ctx, command); err != nil {
-			return nil, unknownOutcome(errors.Join(refused, err))
+			return nil, unknownOutcomeError(errors.Join(refused, err))
 		}
 	}
 	switch {
 	case result.Code == fsmpb.Code_REFUSED && !result.Replayed:
-		return nil, settled(refused)
+		return nil, finalCopy(refused)
 	case result.Code != fsmpb.Code_OK:
-		return nil, w.rejection(result)
+		return nil, w.resultError(result)
 	case denied: // made by an earlier attempt, while the caller was allowed; its result is withheld now
-		return nil, unknownOutcome(refused)
+		return nil, unknownOutcomeError(refused)
 	}
-	w.unknown = true // the change is made, even if this request fails
-	if err := w.intend(); err != nil {
+	w.mayHaveApplied = true // the change is made, even if this request fails
+	if err := w.auditIntent(); err != nil {
 		return nil, err
 	}
-	return result, w.made(result)
+	return result, w.auditSuccess(result)
 }
 
-// refuses reports whether a code refuses a change because of the request, its caller or the
+// isRefusalCode reports whether a code refuses a change because of the request, its caller or the
 // state.
-func refuses(code secret.Code) bool {
+func isRefusalCode(code secret.Code) bool {
 	switch code {
 	case secret.CodeInvalid, secret.CodeTooLarge, secret.CodeDenied, secret.CodeNotFound, secret.CodeConflict, secret.CodeFull:
 		return true
@@ -73,53 +73,55 @@ func refuses(code secret.Code) bool {
 	return false
 }
 
-// contested reports whether another attempt of this change may be in flight. With a keyed write
+// mayHaveOtherAttempt reports whether another attempt of this change may be in flight. With a keyed write
 // id, a first attempt looks the same as a retry, so the answer is always true.
-func (w *writing) contested() bool { return w.unknown || w.r.Write.Retry || w.r.Write.Keyed }
+func (w *writeAttempt) mayHaveOtherAttempt() bool {
+	return w.mayHaveApplied || w.req.WriteID.IsRetry || w.req.WriteID.IsIdempotencyKey
+}
 
-// remembered returns what the state knows of an earlier attempt under the same write id of the
+// earlierResult returns what the state knows of an earlier attempt under the same write id of the
 // client, or nil. For a denied caller it does not search the window, because a stranger's
 // requests must stay cheap.
-func (w *writing) remembered(denied bool) *fsmpb.Result {
-	switch view := w.p.view; {
-	case w.r.Write.ID == [16]byte{}:
+func (w *writeAttempt) earlierResult(denied bool) *fsmpb.Result {
+	switch view := w.state.view; {
+	case w.req.WriteID.ID == [16]byte{}:
 		return nil
 	case !denied:
-		return view.Replay([16]byte(w.id.Id), w.id.Request, w.id.Index)
-	case w.id.Index < view.WindowFloor():
+		return view.Replay([16]byte(w.writeID.Id), w.writeID.Request, w.writeID.Index)
+	case w.writeID.Index < view.WindowFloor():
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED}
 	}
 	return nil
 }
 
-// settled returns a copy of err that holds for every attempt of the change.
-func settled(err *secret.Error) error {
+// finalCopy returns a copy of err that holds for every attempt of the change.
+func finalCopy(err *secret.Error) error {
 	final := *err
 	final.Settled = true
 	return &final
 }
 
-// never returns err as settled. It is for errors that depend on the request alone, so that
+// markFinal returns err as settled. It is for errors that depend on the request alone, so that
 // every peer refuses every attempt.
-func never(err error) error {
+func markFinal(err error) error {
 	var refused *secret.Error
 	if errors.As(err, &refused) {
-		return settled(refused)
+		return finalCopy(refused)
 	}
 	return err
 }
 
-// refusedBefore returns the answer to a change whose refusal was recorded by an earlier
+// earlierRefusalError returns the answer to a change whose refusal was recorded by an earlier
 // attempt.
-func refusedBefore(r *fsmpb.Refusal) error {
+func earlierRefusalError(r *fsmpb.Refusal) error {
 	return &secret.Error{Code: secret.Code(r.GetCode()), Current: secret.Version(r.GetCurrent()), Operation: int(r.GetOperation()), Settled: true,
 		Message: "an earlier attempt of this change was refused, and the change is never made; read, and decide again"}
 }
 
-// budget bounds the refusals that one identity may record through this peer: refusalBurst at
+// refusalLimiter bounds the refusals that one identity may record through this peer: refusalBurst at
 // once, and refusalRate a second in the long run. It protects the log. The state is safe
 // without it, because it bounds refusals separately from results.
-type budget struct {
+type refusalLimiter struct {
 	mu   sync.Mutex // guards the fields below
 	used map[string]spending
 }
@@ -132,18 +134,18 @@ type spending struct {
 
 const (
 	refusalBurst, refusalRate = 256, 10
-	maxSpenders               = 4096
+	maxLimitedCallers         = 4096
 )
 
 func (s spending) left(now time.Time) float64 {
 	return max(0, s.amount-refusalRate*max(0, now.Sub(s.at).Seconds()))
 }
 
-// take reports whether identity may record one more refusal. If so, it counts the refusal.
-func (b *budget) take(identity string, now time.Time) bool {
+// allow reports whether identity may record one more refusal. If so, it counts the refusal.
+func (b *refusalLimiter) allow(identity string, now time.Time) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.used) >= maxSpenders {
+	if len(b.used) >= maxLimitedCallers {
 		for id, s := range b.used {
 			if s.left(now) == 0 {
 				delete(b.used, id)
@@ -152,7 +154,7 @@ func (b *budget) take(identity string, now time.Time) bool {
 	}
 	s, known := b.used[identity]
 	used := s.left(now)
-	if used+1 > refusalBurst || !known && len(b.used) >= maxSpenders {
+	if used+1 > refusalBurst || !known && len(b.used) >= maxLimitedCallers {
 		return false
 	}
 	if b.used == nil {

@@ -16,28 +16,28 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// change is a change that is refused at first, but could be made later.
-type change struct {
+// writeOp is a change that is refused at first, but could be made later.
+type writeOp struct {
 	ask    func(s *store.Store, r store.Request) error
-	before func(w *world) // produces the state in which it is refused
-	after  func(w *world) // produces a state in which it could be made
+	before func(w *fixture) // produces the state in which it is refused
+	after  func(w *fixture) // produces a state in which it could be made
 	by     store.Request
 	code   secret.Code
 }
 
 // changes returns one change for each kind of refusal.
-func changes() map[string]change {
+func changes() map[string]writeOp {
 	none, one := secret.Version(0), secret.Version(1)
-	put := func(w *world) { w.PutSecret(ctx, su, "a/b", values("x"), nil) }
-	purge := func(w *world) { w.PurgeSecret(ctx, su, "a/b") }
+	put := func(w *fixture) { w.PutSecret(ctx, su, "a/b", values("x"), nil) }
+	purge := func(w *fixture) { w.PurgeSecret(ctx, su, "a/b") }
 	policy := secret.Policy{Name: "p", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: web.Caller.ID}, Path: secret.Pattern{Kind: secret.Prefix, Text: "a"}, Permissions: secret.Read}
-	return map[string]change{
+	return map[string]writeOp{
 		"purge": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error { _, err := s.PurgeSecret(ctx, r, "a/b"); return err }},
 		"delete": {by: su, code: secret.CodeNotFound, after: put, ask: func(s *store.Store, r store.Request) error {
 			_, err := s.DeleteVersions(ctx, r, "a/b", nil)
 			return err
 		}},
-		"undelete": {by: su, code: secret.CodeNotFound, before: put, after: func(w *world) { w.DeleteVersions(ctx, su, "a/b", nil) },
+		"undelete": {by: su, code: secret.CodeNotFound, before: put, after: func(w *fixture) { w.DeleteVersions(ctx, su, "a/b", nil) },
 			ask: func(s *store.Store, r store.Request) error {
 				_, err := s.UndeleteVersions(ctx, r, "a/b", nil)
 				return err
@@ -56,9 +56,9 @@ func changes() map[string]change {
 			_, err := s.Transact(ctx, r, []store.Op{putOp("a/c", "y"), {Kind: store.OpPurge, Path: "a/b"}})
 			return err
 		}},
-		"policy": {by: su, code: secret.CodeNotFound, after: func(w *world) { w.PutPolicy(ctx, su, policy) },
+		"policy": {by: su, code: secret.CodeNotFound, after: func(w *fixture) { w.PutPolicy(ctx, su, policy) },
 			ask: func(s *store.Store, r store.Request) error { _, err := s.DeletePolicy(ctx, r, "p"); return err }},
-		"denied": {by: web, code: secret.CodeDenied, after: func(w *world) { w.allow("web", "a/", secret.Write) },
+		"denied": {by: web, code: secret.CodeDenied, after: func(w *fixture) { w.allow("web", "a/", secret.Write) },
 			ask: func(s *store.Store, r store.Request) error {
 				_, err := s.PutSecret(ctx, r, "a/b", values("y"), nil)
 				return err
@@ -74,19 +74,19 @@ func isSettled(err error) bool {
 // Invariant 6: an attempt lies in the socket of a peer that hangs, and another peer refuses a
 // retry. Whatever happens until the first attempt is read, it changes nothing and gets the same
 // refusal.
-func TestRefusedIsNeverMade(t *testing.T) {
+func TestRefusedWriteIsNeverApplied(t *testing.T) {
 	t.Parallel()
 	for name, c := range changes() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
+			w := newFixture(t)
 			if c.before != nil {
 				c.before(w)
 			}
 			first := c.by
-			first.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+			first.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
 			retry := first
-			retry.Write.Retry = true
+			retry.WriteID.IsRetry = true
 			err := c.ask(w.Store, retry)
 			wantCode(t, err, c.code)
 			if !isSettled(err) {
@@ -94,13 +94,13 @@ func TestRefusedIsNeverMade(t *testing.T) {
 			}
 			c.after(w)
 			data, _ := w.machine.View().Hashes()
-			err = c.ask(w.other(), first)
+			err = c.ask(w.newPeerStore(), first)
 			wantCode(t, err, c.code)
 			if after, _ := w.machine.View().Hashes(); after != data {
 				t.Fatal("what was refused was made later")
 			}
 			fresh := c.by // the same change with another id is a different request
-			fresh.Write = store.WriteID{ID: [16]byte{2}, Index: w.Index()}
+			fresh.WriteID = store.WriteID{ID: [16]byte{2}, Index: w.Index()}
 			if err := c.ask(w.Store, fresh); err != nil {
 				t.Fatal("it could not have been made at all: ", err)
 			}
@@ -112,16 +112,16 @@ func TestRefusedIsNeverMade(t *testing.T) {
 // is refused. This also holds for callers without write ids.
 func TestRefusedWhileAProposalIsUnderWay(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	var held []byte
 	w.log.before = func(c *fsmpb.Command) {
 		held, _ = proto.Marshal(c)
 		w.log.fail = func() (bool, error) {
 			w.log.fail = nil
-			if _, err := w.other().PutSecret(ctx, su, "a/b", values("another"), nil); err != nil {
+			if _, err := w.newPeerStore().PutSecret(ctx, su, "a/b", values("another"), nil); err != nil {
 				t.Error(err)
 			}
-			return false, secret.Errorf(secret.CodeUnknown, "connection lost")
+			return false, secret.Errorf(secret.CodeOutcomeUnknown, "connection lost")
 		}
 	}
 	none := secret.Version(0)
@@ -141,18 +141,18 @@ func TestRefusedWhileAProposalIsUnderWay(t *testing.T) {
 
 // A change that was made and since forgotten may look like a conflict, a missing object or a
 // denial. The answer must be "unknown", or that the id is too old.
-func TestForgottenIsNeverRefused(t *testing.T) {
+func TestExpiredWriteIDIsNeverReportedAsRefused(t *testing.T) {
 	t.Parallel()
 	for name, c := range changes() {
 		for _, retry := range []bool{false, true} {
-			w := newWorld(t)
+			w := newFixture(t)
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
 				ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{WindowEntries: 1}}}})
 			if c.before != nil {
 				c.before(w)
 			}
 			r := c.by
-			r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index(), Retry: retry}
+			r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index(), IsRetry: retry}
 			for range 2 { // the second pushes the first out of the window
 				if _, err := w.PutSecret(ctx, su, "other", values("x"), nil); err != nil {
 					t.Fatal(err)
@@ -160,7 +160,7 @@ func TestForgottenIsNeverRefused(t *testing.T) {
 			}
 			want := secret.CodeExpired
 			if retry {
-				want = secret.CodeUnknown
+				want = secret.CodeOutcomeUnknown
 			}
 			if err := c.ask(w.Store, r); secret.CodeOf(err) != want {
 				t.Errorf("%s, marked as a retry %t: %v, want %s", name, retry, err, want)
@@ -171,19 +171,19 @@ func TestForgottenIsNeverRefused(t *testing.T) {
 
 // A retry gets the result of its earlier attempt, even if it would be refused now. A denied
 // caller does not get it.
-func TestMadeIsNeverRefused(t *testing.T) {
+func TestAppliedWriteIsNeverRefused(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("web", "a/", secret.Write)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	r := web
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
 	made, err := w.PurgeSecret(ctx, r, "a/b")
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.Write.Retry = true
-	if again, err := w.other().PurgeSecret(ctx, r, "a/b"); err != nil || again.Index != made.Index {
+	r.WriteID.IsRetry = true
+	if again, err := w.newPeerStore().PurgeSecret(ctx, r, "a/b"); err != nil || again.Index != made.Index {
 		t.Fatal(again, err)
 	}
 	if _, err := w.DeletePolicy(ctx, su, "web"); err != nil {
@@ -191,7 +191,7 @@ func TestMadeIsNeverRefused(t *testing.T) {
 	}
 	n := w.audit.len()
 	_, err = w.PurgeSecret(ctx, r, "a/b")
-	wantCode(t, err, secret.CodeUnknown)
+	wantCode(t, err, secret.CodeOutcomeUnknown)
 	if got := w.audit.since(n); !slices.Equal(got, []string{"secret.purge decision deny"}) {
 		t.Fatal(got)
 	}
@@ -201,16 +201,16 @@ func TestMadeIsNeverRefused(t *testing.T) {
 // unknown". Other identities are not affected.
 func TestRefusalsHaveABudget(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	ask := func(r store.Request, i int) error {
-		r.Write = store.WriteID{ID: [16]byte{1, byte(i), byte(i >> 8)}, Index: w.Index(), Retry: true}
+		r.WriteID = store.WriteID{ID: [16]byte{1, byte(i), byte(i >> 8)}, Index: w.Index(), IsRetry: true}
 		_, err := w.PurgeSecret(ctx, r, "a/b")
 		return err
 	}
 	for i := 0; ; i++ {
 		index := w.log.index
 		err := ask(web, i)
-		if secret.CodeOf(err) == secret.CodeUnknown && w.log.index == index {
+		if secret.CodeOf(err) == secret.CodeOutcomeUnknown && w.log.index == index {
 			break
 		}
 		wantCode(t, err, secret.CodeDenied)
@@ -225,28 +225,28 @@ func TestRefusalsHaveABudget(t *testing.T) {
 // without a write id.
 func TestOutdatedRequestsChangeNothing(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	still := false
 	r := su
-	r.Outdated = func() bool { return still }
+	r.PredatesPause = func() bool { return still }
 	w.log.before = func(*fsmpb.Command) { // other peers continue in the meantime
 		still = true
-		w.other().PurgeSecret(ctx, su, "a/b")
-		w.other().PutSecret(ctx, su, "a/b", values("new"), nil)
+		w.newPeerStore().PurgeSecret(ctx, su, "a/b")
+		w.newPeerStore().PutSecret(ctx, su, "a/b", values("new"), nil)
 	}
 	_, err := w.PurgeSecret(ctx, r, "a/b")
 	wantCode(t, err, secret.CodeUnavailable)
 	if got := w.read("a/b"); got != `{"v":"new"}` {
 		t.Fatal(got)
 	}
-	seal := store.Act{Op: "operator.seal", Roles: []secret.Role{secret.RoleSuperuser}}
-	wantCode(t, w.Operate(r, &seal, func() error { t.Error("the cluster was sealed"); return nil }), secret.CodeUnavailable)
+	seal := store.AdminOp{Op: "operator.seal", Roles: []secret.Role{secret.RoleSuperuser}}
+	wantCode(t, w.RunAdminOp(r, &seal, func() error { t.Error("the cluster was sealed"); return nil }), secret.CodeUnavailable)
 }
 
 func TestBudgetOfRefusalsRecoversWithTime(t *testing.T) {
 	t.Parallel()
-	take := store.NewBudget()
+	take := store.NewRefusalLimiter()
 	for _, c := range []struct{ second, want int64 }{{10, 256}, {11, 10}, {5, 0}, {1000, 256}} {
 		var n int64
 		for n <= c.want && take("a", time.Unix(c.second, 0)) {
@@ -261,35 +261,35 @@ func TestBudgetOfRefusalsRecoversWithTime(t *testing.T) {
 // The attempt that records a refusal gets its full text. Later attempts get the same facts.
 func TestRecordedRefusalKeepsItsFacts(t *testing.T) {
 	t.Parallel()
-	w, r := furnished(t), su
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index(), Keyed: true}
+	w, r := newPopulatedFixture(t), su
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index(), IsIdempotencyKey: true}
 	for _, text := range []string{"newest version is 2, not 7", "an earlier attempt"} {
-		_, err := w.Transact(ctx, r, []store.Op{expecting{putOp("a", "3")}.at(7)})
+		_, err := w.Transact(ctx, r, []store.Op{opBuilder{putOp("a", "3")}.at(7)})
 		wantCode(t, err, secret.CodeConflict)
 		if e := err.(*secret.Error); !e.Settled || e.Current != 2 || e.Operation != 1 ||
-			!strings.Contains(e.Message, text) || w.Index() != r.Write.Index+1 {
+			!strings.Contains(e.Message, text) || w.Index() != r.WriteID.Index+1 {
 			t.Errorf("%#v at index %d", e, w.Index())
 		}
 	}
 }
 
 // These answers do not use up the write id, so the caller can still make the change with it.
-func TestAnswersThatSettleNothing(t *testing.T) {
+func TestErrorsThatAreNotFinal(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	index := w.Index()
 	for i, c := range []struct {
 		r     store.Request
 		index uint64
 		code  secret.Code
 	}{{su, 0, secret.CodeIndexRequired}, {su, index + 1, secret.CodeInvalid}, {web, 0, secret.CodeDenied}} {
-		c.r.Write = store.WriteID{ID: [16]byte{1}, Index: c.index, Keyed: true}
+		c.r.WriteID = store.WriteID{ID: [16]byte{1}, Index: c.index, IsIdempotencyKey: true}
 		if _, err := w.PurgeSecret(ctx, c.r, "a"); secret.CodeOf(err) != c.code || isSettled(err) || w.Index() != index {
 			t.Errorf("request %d: %v", i, err)
 		}
 	}
 	r := su
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: index, Keyed: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: index, IsIdempotencyKey: true}
 	w.log.fail = func() (bool, error) {
 		w.log.fail = nil
 		return false, secret.Errorf(secret.CodeOverloaded, "busy")
@@ -299,25 +299,25 @@ func TestAnswersThatSettleNothing(t *testing.T) {
 	}
 }
 
-func TestRetryOfAMadeChangeIsUnknownWithoutItsRecords(t *testing.T) {
+func TestRetryOfAppliedWriteIsUnknownIfAuditFails(t *testing.T) {
 	t.Parallel()
-	w, r := furnished(t), su
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	w, r := newPopulatedFixture(t), su
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
 	wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), "")
 	for _, phase := range []string{audit.PhaseIntent, audit.PhaseOutcome} {
 		w.audit.fail = func(a audit.Record) error { return map[string]error{phase: errDisk}[a.Phase] }
-		wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), secret.CodeUnknown)
+		wantCode(t, errOf(w.PurgeSecret(ctx, r, "a")), secret.CodeOutcomeUnknown)
 	}
 }
 
 func TestWriteIDNamesAPublishedIndex(t *testing.T) {
 	t.Parallel()
-	w, r := newWorld(t), su
+	w, r := newFixture(t), su
 	now := w.Index()
 	w.log.fail = func() (bool, error) { return false, errDisk }
 	for sent, want := range map[uint64]uint64{0: now, 1: 1, now + 1: now} {
 		var got uint64
-		r.Write.Index = sent
+		r.WriteID.Index = sent
 		w.log.before = func(c *fsmpb.Command) { got = c.WriteId.Index }
 		if _, err := w.PutSecret(ctx, r, "a", values("1"), nil); got != want {
 			t.Errorf("index %d became %d, want %d: %v", sent, got, want, err)

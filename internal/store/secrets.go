@@ -7,8 +7,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Changed is the result of a change of a secret or policy.
-type Changed struct {
+// WriteResult is the result of a change of a secret or policy.
+type WriteResult struct {
 	Version  secret.Version   // version written by a put
 	Versions []secret.Version // versions changed by delete, undelete and destroy
 	Index    uint64           // Raft index of the change
@@ -33,8 +33,8 @@ const (
 	opUndelete OpKind = "undelete" // only as a single operation: Transact refuses it
 )
 
-// maxVersionsNamed is the largest number of versions in one request.
-const maxVersionsNamed = 1000
+// maxVersionsPerRequest is the largest number of versions in one request.
+const maxVersionsPerRequest = 1000
 
 // Op is one operation of a transaction.
 type Op struct {
@@ -45,43 +45,43 @@ type Op struct {
 	// Versions are the versions for delete, undelete and destroy, as in DeleteVersions,
 	// UndeleteVersions and DestroyVersions.
 	Versions []secret.Version
-	// Expect, if not nil, is the required newest version, deleted or not (0: there is none yet).
-	Expect *secret.Version
+	// ExpectedVersion, if not nil, is the required newest version, deleted or not (0: there is none yet).
+	ExpectedVersion *secret.Version
 }
 
-// Transacted is the result of a transaction: one entry per operation, in order. All operations
+// TransactionResult is the result of a transaction: one entry per operation, in order. All operations
 // take effect at the same Raft index.
-type Transacted struct {
-	Operations []Changed
+type TransactionResult struct {
+	Operations []WriteResult
 	Index      uint64
 }
 
 // PutSecret writes the next version of a secret. If expect is not nil and the newest version is not
 // *expect (0: no version yet), it returns CodeConflict.
-func (s *Store) PutSecret(ctx context.Context, r Request, path string, values secret.Values, expect *secret.Version) (Changed, error) {
-	return s.changeSecret(ctx, r, Op{Kind: OpPut, Path: path, Values: values, Expect: expect})
+func (s *Store) PutSecret(ctx context.Context, r Request, path string, values secret.Values, expect *secret.Version) (WriteResult, error) {
+	return s.writeSecret(ctx, r, Op{Kind: OpPut, Path: path, Values: values, ExpectedVersion: expect})
 }
 
 // DeleteVersions soft-deletes versions. An empty list or version 0 means the current version.
 // Missing versions are ignored.
-func (s *Store) DeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (Changed, error) {
-	return s.changeSecret(ctx, r, Op{Kind: OpDelete, Path: path, Versions: versions})
+func (s *Store) DeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (WriteResult, error) {
+	return s.writeSecret(ctx, r, Op{Kind: OpDelete, Path: path, Versions: versions})
 }
 
 // UndeleteVersions makes deleted versions readable again. An empty list or version 0 means the current
 // version. If the secret has DeleteAfter, they expire that long after this call.
-func (s *Store) UndeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (Changed, error) {
-	return s.changeSecret(ctx, r, Op{Kind: opUndelete, Path: path, Versions: versions})
+func (s *Store) UndeleteVersions(ctx context.Context, r Request, path string, versions []secret.Version) (WriteResult, error) {
+	return s.writeSecret(ctx, r, Op{Kind: opUndelete, Path: path, Versions: versions})
 }
 
 // DestroyVersions permanently removes the contents of versions. The list must not be empty.
-func (s *Store) DestroyVersions(ctx context.Context, r Request, path string, versions []secret.Version) (Changed, error) {
-	return s.changeSecret(ctx, r, Op{Kind: OpDestroy, Path: path, Versions: versions})
+func (s *Store) DestroyVersions(ctx context.Context, r Request, path string, versions []secret.Version) (WriteResult, error) {
+	return s.writeSecret(ctx, r, Op{Kind: OpDestroy, Path: path, Versions: versions})
 }
 
 // PurgeSecret removes a secret with all its versions and metadata.
-func (s *Store) PurgeSecret(ctx context.Context, r Request, path string) (Changed, error) {
-	return s.changeSecret(ctx, r, Op{Kind: OpPurge, Path: path})
+func (s *Store) PurgeSecret(ctx context.Context, r Request, path string) (WriteResult, error) {
+	return s.writeSecret(ctx, r, Op{Kind: OpPurge, Path: path})
 }
 
 // Transact makes the changes of all operations, or none. Each operation must name a different
@@ -90,22 +90,22 @@ func (s *Store) PurgeSecret(ctx context.Context, r Request, path string) (Change
 // If a secret changes in the meantime, all operations are decided again. An operation whose
 // Expect is no longer the current version then fails with CodeConflict. Errors about one
 // operation carry its number.
-func (s *Store) Transact(ctx context.Context, r Request, ops []Op) (Transacted, error) {
+func (s *Store) Transact(ctx context.Context, r Request, ops []Op) (TransactionResult, error) {
 	const name = "secret.transact"
-	t := &transaction{store: s, ops: ops, listed: true}
-	if err := t.measure(); err != nil {
-		return Transacted{}, s.refuse(r, name, "", never(err))
+	t := &transaction{store: s, ops: ops, isExplicit: true}
+	if err := t.checkLimits(); err != nil {
+		return TransactionResult{}, s.rejectBeforeAuthorization(r, name, "", markFinal(err))
 	}
 	return t.run(ctx, r, name)
 }
 
-// changeSecret makes one change, as a transaction of one operation. Its errors do not mention
+// writeSecret makes one change, as a transaction of one operation. Its errors do not mention
 // an operation number.
-func (s *Store) changeSecret(ctx context.Context, r Request, o Op) (Changed, error) {
+func (s *Store) writeSecret(ctx context.Context, r Request, o Op) (WriteResult, error) {
 	t := &transaction{store: s, ops: []Op{o}}
 	done, err := t.run(ctx, r, "secret."+string(o.Kind))
 	if err != nil {
-		return Changed{}, err
+		return WriteResult{}, err
 	}
 	return done.Operations[0], nil
 }

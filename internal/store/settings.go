@@ -18,7 +18,7 @@ import (
 type Settings struct {
 	MaxVersions     uint32 // limit for secrets created from now on
 	StateLimitBytes uint64
-	WireRecovery    bool // recovery shares in plaintext on the SPIKE protocol
+	SpikeRecovery   bool // recovery shares in plaintext on the SPIKE protocol
 	IndexReads      bool // reads of level AtIndex
 	Index           uint64
 
@@ -38,36 +38,36 @@ const defaultDrillSeconds = 24 * 3600
 type SettingsChange struct {
 	MaxVersions     *uint32
 	StateLimitBytes *uint64
-	WireRecovery    *bool
+	SpikeRecovery   *bool `json:"WireRecovery"` // the digest of a request has this name
 	IndexReads      *bool
 
 	ArchiveSnapshotSeconds, ArchiveDrillSeconds                 *uint64
 	KeepHourly, KeepDaily, KeepWeekly, KeepMonthly, KeepMinimum *uint32
 }
 
-// minStateLimit guards against a limit given in MiB by mistake, which would refuse every write.
-const minStateLimit = 1 << 20
+// minStateLimitBytes guards against a limit given in MiB by mistake, which would refuse every write.
+const minStateLimitBytes = 1 << 20
 
 // GetSettings returns the settings to superusers, admins and operators.
 func (s *Store) GetSettings(ctx context.Context, r Request) (Settings, error) {
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	if err := s.Ask(r, Act{Op: "settings.get", Roles: []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}}); err != nil {
+	if err := s.AuthorizeAdminRead(r, AdminOp{Op: "settings.get", Roles: []secret.Role{secret.RoleSuperuser, secret.RoleAdmin, secret.RoleOperator}}); err != nil {
 		return Settings{}, err
 	}
-	p, err := s.fresh(ctx)
+	p, err := s.linearizableState(ctx)
 	if err != nil {
 		return Settings{}, err
 	}
-	r.saw(p.view.Index())
-	return settingsOf(p.view.Settings(), p.view.Index()), nil
+	r.setResponseIndex(p.view.Index())
+	return settingsFromProto(p.view.Settings(), p.view.Index()), nil
 }
 
-func settingsOf(pb *fsmpb.Settings, index uint64) Settings {
-	s := Settings{MaxVersions: pb.MaxVersions, StateLimitBytes: pb.StateLimitBytes, WireRecovery: pb.WireRecovery, IndexReads: pb.IndexReads, Index: index, ArchiveDrillSeconds: defaultDrillSeconds}
+func settingsFromProto(pb *fsmpb.Settings, index uint64) Settings {
+	s := Settings{MaxVersions: pb.MaxVersions, StateLimitBytes: pb.StateLimitBytes, SpikeRecovery: pb.WireRecovery, IndexReads: pb.IndexReads, Index: index, ArchiveDrillSeconds: defaultDrillSeconds}
 	if c := pb.Archive; c != nil {
 		s.ArchiveSnapshotSeconds = c.SnapshotSeconds
-		set(&s.ArchiveDrillSeconds, c.DrillSeconds)
+		setIfNotNil(&s.ArchiveDrillSeconds, c.DrillSeconds)
 		s.Retention = Retention{c.Hourly, c.Daily, c.Weekly, c.Monthly, c.Minimum}
 	}
 	return s
@@ -81,18 +81,18 @@ func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange)
 		return Settings{}, err
 	}
 	var made *fsmpb.Settings
-	result, err := s.change(ctx, r, change{
-		op: "settings.put", fingerprint: request(string(body)), again: true,
-		acts:     []act{{op: "settings.put", role: secret.RoleSuperuser, detail: want.describe()}},
+	result, err := s.write(ctx, r, writeOp{
+		op: "settings.put", fingerprint: fingerprintOf(string(body)), needsFreshView: true,
+		checks:   []accessCheck{{op: "settings.put", requiredRole: secret.RoleSuperuser, detail: want.describe()}},
 		validate: func() error { return want.validate() },
-		build: func(p *published, _ *fsmpb.Current) (*fsmpb.Command, error) {
+		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			old := p.view.Settings()
 			made = &fsmpb.Settings{MaxVersions: old.MaxVersions, StateLimitBytes: old.StateLimitBytes, SecretLimitBytes: old.SecretLimitBytes,
-				WireRecovery: old.WireRecovery, IndexReads: old.IndexReads, WindowEntries: old.WindowEntries, WindowBytes: old.WindowBytes, Archive: want.care(old.Archive)}
-			set(&made.MaxVersions, want.MaxVersions)
-			set(&made.StateLimitBytes, want.StateLimitBytes)
-			set(&made.WireRecovery, want.WireRecovery)
-			set(&made.IndexReads, want.IndexReads)
+				WireRecovery: old.WireRecovery, IndexReads: old.IndexReads, WindowEntries: old.WindowEntries, WindowBytes: old.WindowBytes, Archive: want.mergeArchiveSettings(old.Archive)}
+			setIfNotNil(&made.MaxVersions, want.MaxVersions)
+			setIfNotNil(&made.StateLimitBytes, want.StateLimitBytes)
+			setIfNotNil(&made.WireRecovery, want.SpikeRecovery)
+			setIfNotNil(&made.IndexReads, want.IndexReads)
 			return &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
 				ExpectedRevision: p.view.SettingsRevision(), Settings: made}}}, nil
 		},
@@ -100,12 +100,12 @@ func (s *Store) PutSettings(ctx context.Context, r Request, want SettingsChange)
 	if err != nil {
 		return Settings{}, err
 	}
-	return settingsOf(made, result.Index), nil
+	return settingsFromProto(made, result.Index), nil
 }
 
-// care returns the new settings of the archive, or nil if none was ever set.
-func (c SettingsChange) care(old *fsmpb.ArchiveCare) *fsmpb.ArchiveCare {
-	if !c.ofArchive() {
+// mergeArchiveSettings returns the new settings of the archive, or nil if none was ever set.
+func (c SettingsChange) mergeArchiveSettings(old *fsmpb.ArchiveCare) *fsmpb.ArchiveCare {
+	if !c.hasArchiveChange() {
 		return old
 	}
 	made := &fsmpb.ArchiveCare{SnapshotSeconds: old.GetSnapshotSeconds(), Hourly: old.GetHourly(), Daily: old.GetDaily(), Weekly: old.GetWeekly(), Monthly: old.GetMonthly(), Minimum: old.GetMinimum()}
@@ -115,39 +115,39 @@ func (c SettingsChange) care(old *fsmpb.ArchiveCare) *fsmpb.ArchiveCare {
 	if c.ArchiveDrillSeconds != nil {
 		made.DrillSeconds = c.ArchiveDrillSeconds
 	}
-	set(&made.SnapshotSeconds, c.ArchiveSnapshotSeconds)
-	set(&made.Hourly, c.KeepHourly)
-	set(&made.Daily, c.KeepDaily)
-	set(&made.Weekly, c.KeepWeekly)
-	set(&made.Monthly, c.KeepMonthly)
-	set(&made.Minimum, c.KeepMinimum)
+	setIfNotNil(&made.SnapshotSeconds, c.ArchiveSnapshotSeconds)
+	setIfNotNil(&made.Hourly, c.KeepHourly)
+	setIfNotNil(&made.Daily, c.KeepDaily)
+	setIfNotNil(&made.Weekly, c.KeepWeekly)
+	setIfNotNil(&made.Monthly, c.KeepMonthly)
+	setIfNotNil(&made.Minimum, c.KeepMinimum)
 	return made
 }
 
-func (c SettingsChange) ofArchive() bool {
+func (c SettingsChange) hasArchiveChange() bool {
 	return c.ArchiveSnapshotSeconds != nil || c.ArchiveDrillSeconds != nil || c.KeepHourly != nil || c.KeepDaily != nil || c.KeepWeekly != nil || c.KeepMonthly != nil || c.KeepMinimum != nil
 }
 
 // describe returns the names and new values of the settings in c, for the audit log.
 func (c SettingsChange) describe() string {
 	return strings.Join(slices.Concat(
-		described("max_versions", c.MaxVersions), described("state_limit_bytes", c.StateLimitBytes),
-		described("wire_recovery", c.WireRecovery), described("index_reads", c.IndexReads),
-		described("archive_snapshot_seconds", c.ArchiveSnapshotSeconds),
-		described("archive_drill_seconds", c.ArchiveDrillSeconds),
-		described("keep_hourly", c.KeepHourly), described("keep_daily", c.KeepDaily),
-		described("keep_weekly", c.KeepWeekly), described("keep_monthly", c.KeepMonthly),
-		described("keep_minimum", c.KeepMinimum)), ", ")
+		describeIfSet("max_versions", c.MaxVersions), describeIfSet("state_limit_bytes", c.StateLimitBytes),
+		describeIfSet("wire_recovery", c.SpikeRecovery), describeIfSet("index_reads", c.IndexReads),
+		describeIfSet("archive_snapshot_seconds", c.ArchiveSnapshotSeconds),
+		describeIfSet("archive_drill_seconds", c.ArchiveDrillSeconds),
+		describeIfSet("keep_hourly", c.KeepHourly), describeIfSet("keep_daily", c.KeepDaily),
+		describeIfSet("keep_weekly", c.KeepWeekly), describeIfSet("keep_monthly", c.KeepMonthly),
+		describeIfSet("keep_minimum", c.KeepMinimum)), ", ")
 }
 
-func described[T any](name string, value *T) []string {
+func describeIfSet[T any](name string, value *T) []string {
 	if value == nil {
 		return nil
 	}
 	return []string{fmt.Sprintf("%s=%v", name, *value)}
 }
 
-func set[T any](at *T, to *T) {
+func setIfNotNil[T any](at *T, to *T) {
 	if to != nil {
 		*at = *to
 	}
@@ -159,11 +159,11 @@ func (c SettingsChange) validate() error {
 		return secret.Invalid("settings", "none is named")
 	case c.MaxVersions != nil && (*c.MaxVersions == 0 || *c.MaxVersions > fsm.MaxVersions):
 		return secret.Invalid("max_versions", "it is a number from 1 to "+strconv.Itoa(fsm.MaxVersions))
-	case c.StateLimitBytes != nil && (*c.StateLimitBytes < minStateLimit || *c.StateLimitBytes > math.MaxInt64):
+	case c.StateLimitBytes != nil && (*c.StateLimitBytes < minStateLimitBytes || *c.StateLimitBytes > math.MaxInt64):
 		return secret.Invalid("state_limit_bytes", "it is at least 1048576")
 	}
 	for _, seconds := range []*uint64{c.ArchiveSnapshotSeconds, c.ArchiveDrillSeconds} {
-		if seconds != nil && *seconds > fsm.MaxCareSeconds {
+		if seconds != nil && *seconds > fsm.MaxScheduleSeconds {
 			return secret.Invalid("archive", "snapshots and drills are at most ten years apart")
 		}
 	}

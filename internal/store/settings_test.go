@@ -10,7 +10,7 @@ import (
 // The settings of the archive change one by one. Other settings do not affect them.
 func TestArchiveSettings(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	day, never, daily, versions, ages, many := uint64(86400), uint64(0), uint32(7), uint32(5), uint64(1<<40), uint32(1<<30)
 	set := func(c store.SettingsChange) (store.Settings, error) { return w.PutSettings(ctx, su, c) }
 	if got, err := w.GetSettings(ctx, su); err != nil || got.ArchiveDrillSeconds != day || got.Retention != (store.Retention{}) {
@@ -36,13 +36,13 @@ func TestArchiveSettings(t *testing.T) {
 
 func TestWireRecoveryChangesOnlyWhenNamed(t *testing.T) {
 	t.Parallel()
-	w, r := newWorld(t), su
-	r.Seen = new(uint64)
-	for i, c := range []store.SettingsChange{{WireRecovery: ptr(true)}, {IndexReads: ptr(true)}, {WireRecovery: ptr(false)}} {
+	w, r := newFixture(t), su
+	r.ResponseIndex = new(uint64)
+	for i, c := range []store.SettingsChange{{SpikeRecovery: ptr(true)}, {IndexReads: ptr(true)}, {SpikeRecovery: ptr(false)}} {
 		made, err := w.PutSettings(ctx, su, c)
 		wantCode(t, err, "")
-		if got, err := w.GetSettings(ctx, r); err != nil || got != made || got.WireRecovery != (i < 2) || *r.Seen != got.Index {
-			t.Errorf("change %d: %+v at index %d, %v", i, got, *r.Seen, err)
+		if got, err := w.GetSettings(ctx, r); err != nil || got != made || got.SpikeRecovery != (i < 2) || *r.ResponseIndex != got.Index {
+			t.Errorf("change %d: %+v at index %d, %v", i, got, *r.ResponseIndex, err)
 		}
 	}
 }

@@ -19,7 +19,7 @@ import (
 )
 
 // Log is the replicated log. Its errors are *secret.Error. CodeUnavailable and CodeOverloaded
-// mean that the command was certainly not proposed. CodeUnknown means that it may or may not
+// mean that the command was certainly not proposed. CodeOutcomeUnknown means that it may or may not
 // take effect. All calls return when their context ends.
 type Log interface {
 	// Propose returns the state machine's result, once the command is durable on a quorum and
@@ -34,7 +34,7 @@ type Log interface {
 // returns a *secret.Error with CodeSealed. A ciphertext or token of one kind is never valid as
 // another kind.
 type Keys interface {
-	Sealed() bool
+	IsSealed() bool
 	Encrypt(kind replica.Kind, token fsm.Token, version uint64, plaintext []byte) ([]byte, error)
 	Decrypt(kind replica.Kind, token fsm.Token, version uint64, sealed []byte) ([]byte, error)
 	Token(kind replica.Kind, name string) (token fsm.Token, keyID []byte, err error)
@@ -42,16 +42,16 @@ type Keys interface {
 	HashPath(path string) (string, error)        // for audit records
 	EncryptName(path string) (string, error)     // for audit records
 	Fingerprint(parts ...[]byte) ([]byte, error) // keyed hash, at most 32 bytes
-	EncryptWire(plaintext []byte) (nonce, ciphertext []byte, err error)
-	DecryptWire(nonce, ciphertext []byte) ([]byte, error) // CodeUndecrypted if decryption fails
+	EncryptMessage(plaintext []byte) (nonce, ciphertext []byte, err error)
+	DecryptMessage(nonce, ciphertext []byte) ([]byte, error) // CodeDecryptFailed if decryption fails
 	// Streams of any length. Errors of dst and src are returned unchanged. CodeSealed and
-	// CodeUndecrypted may occur at any time.
+	// CodeDecryptFailed may occur at any time.
 	EncryptStream(dst io.Writer) (io.WriteCloser, error)
 	DecryptStream(src io.Reader) (io.Reader, error)
 }
 
-// Recorder writes the audit records. audit.Log implements it.
-type Recorder interface {
+// AuditLog writes the audit records. audit.Log implements it.
+type AuditLog interface {
 	Append(r audit.Record, durable bool) error
 }
 
@@ -69,10 +69,10 @@ type localClock func() time.Time
 func (c localClock) Now() time.Time                            { return c() }
 func (c localClock) Agreed(context.Context) (time.Time, error) { return c(), nil }
 
-// Tracker finds and records the outcomes of changes that outlast their requests. outcomes.Tracker
+// OutcomeTracker finds and records the outcomes of changes that outlast their requests. outcomes.Tracker
 // implements it.
-type Tracker interface {
-	Track(audit.Unfinished)
+type OutcomeTracker interface {
+	Track(audit.UnfinishedWrite)
 }
 
 // Config holds the collaborators and the options of a Store.
@@ -80,20 +80,20 @@ type Config struct {
 	Machine  *fsm.Machine
 	Log      Log
 	Keys     Keys
-	Recorder Recorder
+	AuditLog AuditLog
 	// Outcomes gets the changes whose outcome is unknown. If it is nil, their intents stay unfinished.
-	Outcomes Tracker
+	Outcomes OutcomeTracker
 	// Self is the identity of this peer, for records of its own actions.
 	Self secret.Caller
 	// Incarnation returns the incarnation for index tokens. If it is nil, that of the replicated
 	// state is used.
 	Incarnation func() uint64
 	Logger      *slog.Logger
-	// Turns are the turns of all long requests at this peer. If it is nil, the store has its own.
-	Turns *timeslice.Turns
-	// ClearPaths writes paths into audit records in plaintext. By default, records hold keyed
+	// Scheduler are the turns of all long requests at this peer. If it is nil, the store has its own.
+	Scheduler *timeslice.Scheduler
+	// AuditPlaintextPaths writes paths into audit records in plaintext. By default, records hold keyed
 	// hashes.
-	ClearPaths bool
+	AuditPlaintextPaths bool
 	// Timeout bounds one operation, including the wait for a leader. 0 means 5 s.
 	Timeout time.Duration
 	// Now is this machine's clock, for durations. If it is nil, time.Now is used.
@@ -105,20 +105,20 @@ type Config struct {
 // Store implements the operations on secrets, policies and settings. It is safe for concurrent
 // use.
 type Store struct {
-	cfg      Config
-	denials  *denials.Denials
-	writers  timeslice.Lines // one for each name
-	refusals budget
-	public   atomic.Pointer[published] // nil while sealed
-	moved    signal                    // fires after each change of public
-	counted  atomic.Uint64             // revision of the quotas when CountQuotas last came to its end
-	reported atomic.Int64              // Unix second in which a withheld answer was last logged
+	cfg                   Config
+	denials               *denials.Recorder
+	pathLocks             timeslice.KeyedMutex // one for each name
+	refusalLimiter        refusalLimiter
+	state                 atomic.Pointer[readState] // nil while sealed
+	stateChanged          broadcaster               // fires after each change of public
+	assignedQuotaRevision atomic.Uint64             // revision of the quotas when AssignQuotas last came to its end
+	lastAuditErrorLogged  atomic.Int64              // Unix second in which a withheld answer was last logged
 
-	watchers watchers
-	watched  watched
+	watchers    watchRegistry
+	idleWatches idleWatchCache
 
-	mu   sync.Mutex // guards live, and each change of public
-	live *observer  // observer that publishes; nil while sealed
+	mu        sync.Mutex      // guards live, and each change of public
+	publisher *statePublisher // observer that publishes; nil while sealed
 }
 
 // New returns a sealed store. Call Open once this process has the keys.
@@ -132,53 +132,53 @@ func New(cfg Config) *Store {
 	if cfg.Clock == nil {
 		cfg.Clock = localClock(cfg.Now)
 	}
-	if cfg.Turns == nil {
-		cfg.Turns = new(timeslice.Turns)
+	if cfg.Scheduler == nil {
+		cfg.Scheduler = new(timeslice.Scheduler)
 	}
-	return &Store{cfg: cfg, denials: denials.New(cfg.Recorder, cfg.Now)}
+	return &Store{cfg: cfg, denials: denials.New(cfg.AuditLog, cfg.Now)}
 }
 
-// EndSeries records how many refusals the open series cover. The peer calls it before it closes the
+// FlushDenials records how many refusals the open series cover. The peer calls it before it closes the
 // audit log.
-func (s *Store) EndSeries() error { return s.denials.Close() }
+func (s *Store) FlushDenials() error { return s.denials.Close() }
 
 // Request identifies a caller and its request.
 type Request struct {
-	Caller secret.Caller
-	ID     string // request id, for audit records and answers
-	Write  WriteID
-	// Spike marks requests of the SPIKE protocol. There, the current version of a secret is the highest
+	Caller  secret.Caller
+	ID      string // request id, for audit records and answers
+	WriteID WriteID
+	// SkipDeletedVersions marks requests of the SPIKE protocol. There, the current version of a secret is the highest
 	// that is not deleted. Everywhere else it is the newest, so that the value before a deleted one does
 	// not come back.
-	Spike bool
+	SkipDeletedVersions bool
 	// Consistency and Token say how recent the state must be for a read. Changes are always decided on
 	// the newest state.
 	Consistency Consistency
-	Token       string
-	// Seen, if not nil, receives the Raft index of the answer. It stays 0 if the answer rests on
+	IndexToken  string
+	// ResponseIndex, if not nil, receives the Raft index of the answer. It stays 0 if the answer rests on
 	// the newest publication, or on none.
-	Seen *uint64
-	// Outdated, if not nil, reports whether this process was frozen since the request may have been
+	ResponseIndex *uint64
+	// PredatesPause, if not nil, reports whether this process was frozen since the request may have been
 	// sent. The caller may have had an answer from another peer in the meantime.
-	Outdated func() bool
+	PredatesPause func() bool
 }
 
-// outdated returns an error if the request may be older than a freeze of this process. Such a
+// checkNotPaused returns an error if the request may be older than a freeze of this process. Such a
 // request must not change anything.
-func (r Request) outdated() error {
-	if r.Outdated != nil && r.Outdated() {
-		return ErrStoodStill
+func (r Request) checkNotPaused() error {
+	if r.PredatesPause != nil && r.PredatesPause() {
+		return ErrProcessPaused
 	}
 	return nil
 }
 
-// ErrStoodStill refuses a request that was sent before or while this process was frozen.
-var ErrStoodStill = &secret.Error{Code: secret.CodeUnavailable, Reason: "stood_still",
+// ErrProcessPaused refuses a request that was sent before or while this process was frozen.
+var ErrProcessPaused = &secret.Error{Code: secret.CodeUnavailable, Reason: "stood_still",
 	Message: "this peer stood still for a while, and does nothing that it was asked before; nothing was changed, ask again"}
 
-func (r Request) saw(index uint64) {
-	if r.Seen != nil {
-		*r.Seen = index
+func (r Request) setResponseIndex(index uint64) {
+	if r.ResponseIndex != nil {
+		*r.ResponseIndex = index
 	}
 }
 
@@ -197,68 +197,68 @@ func (r Request) saw(index uint64) {
 // attempts (secret.Error.Settled), or is reported as an unknown outcome. Keyed ids are always
 // treated this way.
 type WriteID struct {
-	ID    [16]byte
-	Index uint64
-	Keyed bool
-	Retry bool
+	ID               [16]byte
+	Index            uint64
+	IsIdempotencyKey bool
+	IsRetry          bool
 }
 
-// logged returns the id that the client sent, or a random one, and the write id that the log gets for
+// writeIDForLog returns the id that the client sent, or a random one, and the write id that the log gets for
 // it. That one is bound to the caller, so that the ids of two callers never collide.
-func (s *Store) logged(r Request, published uint64) (sent [16]byte, id *fsmpb.WriteID) {
-	sent, index := r.Write.ID, r.Write.Index
+func (s *Store) writeIDForLog(r Request, published uint64) (sent [16]byte, id *fsmpb.WriteID) {
+	sent, index := r.WriteID.ID, r.WriteID.Index
 	if sent == ([16]byte{}) {
 		rand.Read(sent[:])
 	}
 	if index == 0 || index > published {
 		index = published // an older index is always safe
 	}
-	sum := hash("write id", []byte(r.Caller.ID), sent[:])
+	sum := hashWithDomain("write id", []byte(r.Caller.ID), sent[:])
 	return sent, &fsmpb.WriteID{Id: sum[:16], Index: index}
 }
 
-// current returns the newest publication of this peer, without asking another peer.
-func (s *Store) current() (*published, error) {
-	if p := s.public.Load(); p != nil {
+// localState returns the newest publication of this peer, without asking another peer.
+func (s *Store) localState() (*readState, error) {
+	if p := s.state.Load(); p != nil {
 		return p, nil
 	}
-	return nil, errSealed()
+	return nil, sealedError()
 }
 
-func errSealed() error {
+func sealedError() error {
 	return secret.Errorf(secret.CodeSealed, "this peer is sealed: it has no keys yet")
 }
 
-// fresh returns a publication that includes everything acknowledged before the call.
-func (s *Store) fresh(ctx context.Context) (*published, error) {
-	if s.public.Load() == nil { // sealed: no read index is needed
-		return s.current()
+// linearizableState returns a publication that includes everything acknowledged before the call.
+func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
+	if s.state.Load() == nil { // sealed: no read index is needed
+		return s.localState()
 	}
 	if _, err := s.cfg.Log.WaitRead(ctx); err != nil {
 		return nil, err
 	}
-	return s.current()
+	return s.localState()
 }
 
 // Index returns the index of the current publication, or 0 while sealed.
 func (s *Store) Index() uint64 {
-	if p := s.public.Load(); p != nil {
+	if p := s.state.Load(); p != nil {
 		return p.view.Index()
 	}
 	return 0
 }
 
-// TakeTurn runs one step of a long request: see package timeslice. It fails if this peer has no keys any
+// RunTimeSlice runs one step of a long request: see package timeslice. It fails if this peer has no keys any
 // more.
-func (s *Store) TakeTurn(ctx context.Context, r Request, step func()) error {
+func (s *Store) RunTimeSlice(ctx context.Context, r Request, step func()) error {
 	if s.Sealed() {
-		return errSealed()
+		return sealedError()
 	}
-	ctx, cancel := s.bounded(ctx)
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	return s.cfg.Turns.Take(ctx, r.Caller.ID, step)
+	return s.cfg.Scheduler.RunSlice(ctx, r.Caller.ID, step)
 }
 
-func (s *Store) bounded(ctx context.Context) (context.Context, context.CancelFunc) {
+func (s *Store) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, s.cfg.Timeout)
 }

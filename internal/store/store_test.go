@@ -22,8 +22,8 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	t.Parallel()
 	t.Run("another writer was first", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
-		other := w.other()
+		w := newFixture(t)
+		other := w.newPeerStore()
 		w.log.before = func(*fsmpb.Command) {
 			if _, err := other.PutSecret(ctx, su, "a/b", values("theirs"), nil); err != nil {
 				t.Error(err)
@@ -36,8 +36,8 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("the secret was purged and made anew", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
-		other := w.other()
+		w := newFixture(t)
+		other := w.newPeerStore()
 		w.PutSecret(ctx, su, "a/b", values("1"), nil)
 		w.log.before = func(*fsmpb.Command) {
 			other.PurgeSecret(ctx, su, "a/b")
@@ -49,8 +49,8 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("compare-and-set loses", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
-		other := w.other()
+		w := newFixture(t)
+		other := w.newPeerStore()
 		zero := secret.Version(0)
 		w.log.before = func(*fsmpb.Command) { other.PutSecret(ctx, su, "a/b", values("theirs"), nil) }
 		_, err := w.PutSecret(ctx, su, "a/b", values("ours"), &zero)
@@ -61,8 +61,8 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("the policy was revoked meanwhile", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
-		other := w.other()
+		w := newFixture(t)
+		other := w.newPeerStore()
 		w.allow("web", "a", secret.Write)
 		w.log.before = func(*fsmpb.Command) {
 			if _, err := other.DeletePolicy(ctx, su, "web"); err != nil {
@@ -77,7 +77,7 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("an unrelated policy changed meanwhile", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
+		w := newFixture(t)
 		w.log.before = func(*fsmpb.Command) { w.allow("unrelated", "z", secret.Read) }
 		if _, err := w.PutSecret(ctx, su, "a/b", values("ours"), nil); err != nil {
 			t.Fatal(err)
@@ -85,7 +85,7 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("the cluster was sealed meanwhile", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
+		w := newFixture(t)
 		w.log.before = func(*fsmpb.Command) {
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true}}})
 		}
@@ -94,7 +94,7 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("the cluster was sealed and unsealed meanwhile", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
+		w := newFixture(t)
 		w.log.before = func(*fsmpb.Command) {
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: true}}})
 			w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{ExpectedGeneration: 1}}})
@@ -107,7 +107,7 @@ func TestChangeIsDecidedAgain(t *testing.T) {
 	})
 	t.Run("the data key was rotated meanwhile", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
+		w := newFixture(t)
 		tries := 0
 		w.log.fail = func() (bool, error) { tries++; return true, nil }
 		w.log.before = func(*fsmpb.Command) { w.rotate("epoch-2") }
@@ -127,11 +127,11 @@ func TestFailedAndFailedButPersisted(t *testing.T) {
 	for name, apply := range map[string]bool{"failed": false, "failed but persisted": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t)
+			w := newFixture(t)
 			tries := 0
 			w.log.fail = func() (bool, error) {
 				if tries++; tries <= 3 {
-					return apply && tries == 1, secret.Errorf(secret.CodeUnknown, "connection lost")
+					return apply && tries == 1, secret.Errorf(secret.CodeOutcomeUnknown, "connection lost")
 				}
 				return false, nil
 			}
@@ -147,24 +147,24 @@ func TestFailedAndFailedButPersisted(t *testing.T) {
 	}
 	t.Run("outcome stays unknown", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
+		w := newFixture(t)
 		first := true
 		w.log.fail = func() (bool, error) {
 			if first {
 				first = false
-				return true, secret.Errorf(secret.CodeUnknown, "connection lost")
+				return true, secret.Errorf(secret.CodeOutcomeUnknown, "connection lost")
 			}
 			return false, secret.Errorf(secret.CodeOverloaded, "busy")
 		}
 		_, err := w.PutSecret(ctx, su, "a/b", values("x"), nil)
-		wantCode(t, err, secret.CodeUnknown)
+		wantCode(t, err, secret.CodeOutcomeUnknown)
 		if got := w.audit.since(0); !slices.Contains(got, "secret.put pending unknown unknown") {
 			t.Fatal(got)
 		}
 	})
 	t.Run("certainly not done", func(t *testing.T) {
 		t.Parallel()
-		w := newWorld(t)
+		w := newFixture(t)
 		w.log.fail = func() (bool, error) { return false, secret.Errorf(secret.CodeOverloaded, "busy") }
 		_, err := w.PutSecret(ctx, su, "a/b", values("x"), nil)
 		wantCode(t, err, secret.CodeOverloaded)
@@ -173,14 +173,14 @@ func TestFailedAndFailedButPersisted(t *testing.T) {
 
 func TestWriteIDs(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	r := su
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	again, err := w.other().PutSecret(ctx, r, "a/b", values("x"), nil)
+	again, err := w.newPeerStore().PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil || again.Version != first.Version || again.Index != first.Index {
 		t.Fatalf("the retry was applied again: %+v, then %+v, %v", first, again, err)
 	}
@@ -188,7 +188,7 @@ func TestWriteIDs(t *testing.T) {
 	wantCode(t, err, secret.CodeInvalid)
 	w.allow("web", "a", secret.Write)
 	theirs := web
-	theirs.Write = r.Write
+	theirs.WriteID = r.WriteID
 	if changed, err := w.PutSecret(ctx, theirs, "a/b", values("x"), nil); err != nil || changed.Version != 2 {
 		t.Fatalf("another caller's id collided: %+v %v", changed, err)
 	}
@@ -198,16 +198,16 @@ func TestWriteIDs(t *testing.T) {
 // without a key, and with an old key could test guesses of later values.
 func TestEqualWritesLookDifferent(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	seen := map[string]bool{}
 	for i := range byte(6) {
 		r := su
 		if i > 2 {
-			r.Write = store.WriteID{ID: [16]byte{i}, Index: w.Index()}
+			r.WriteID = store.WriteID{ID: [16]byte{i}, Index: w.Index()}
 		}
 		w.log.before = func(c *fsmpb.Command) {
 			seen[string(c.WriteId.Request)] = true
-			if len(c.WriteId.Request) == 0 || bytes.Contains(c.WriteId.Id, r.Write.ID[:]) {
+			if len(c.WriteId.Request) == 0 || bytes.Contains(c.WriteId.Id, r.WriteID.ID[:]) {
 				t.Errorf("write id %x with the fingerprint %x", c.WriteId.Id, c.WriteId.Request)
 			}
 		}
@@ -225,22 +225,22 @@ func TestEqualWritesLookDifferent(t *testing.T) {
 // again.
 func TestIdempotencyKeys(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
 		ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{WindowEntries: 3}}}})
 	r := su
-	r.Write = store.WriteID{ID: [16]byte{1}, Keyed: true}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, IsIdempotencyKey: true}
 	_, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeIndexRequired)
 	_, err = w.GetSecret(ctx, r, "a/b", 0) // reads need no index, and nothing was written
 	wantCode(t, err, secret.CodeNotFound)
 	late := r
-	r.Write.Index = w.Index()
+	r.WriteID.Index = w.Index()
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if again, err := w.other().PutSecret(ctx, r, "a/b", values("x"), nil); err != nil || again.Index != first.Index {
+	if again, err := w.newPeerStore().PutSecret(ctx, r, "a/b", values("x"), nil); err != nil || again.Index != first.Index {
 		t.Fatal(again, err)
 	}
 	for range 3 {
@@ -249,10 +249,10 @@ func TestIdempotencyKeys(t *testing.T) {
 		}
 	}
 	_, err = w.PutSecret(ctx, r, "a/b", values("x"), nil)
-	wantCode(t, err, secret.CodeUnknown)
+	wantCode(t, err, secret.CodeOutcomeUnknown)
 	_, err = w.PutSecret(ctx, late, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeIndexRequired)
-	late.Write.Index = w.Index() + 1000
+	late.WriteID.Index = w.Index() + 1000
 	_, err = w.PutSecret(ctx, late, "a/b", values("x"), nil)
 	wantCode(t, err, secret.CodeInvalid)
 	if m, err := w.GetMetadata(ctx, su, "a/b", 0); err != nil || m.Current != 1 {
@@ -263,7 +263,7 @@ func TestIdempotencyKeys(t *testing.T) {
 // Invariant 5: a negative answer is given only after a read-index round.
 func TestNegativeAnswersAreFresh(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	one := secret.Version(1)
 	for name, ask := range map[string]func() error{
 		"denied":         func() error { _, err := w.PutSecret(ctx, web, "a/b", values("x"), nil); return err },
@@ -287,9 +287,9 @@ func TestNegativeAnswersAreFresh(t *testing.T) {
 }
 
 // Invariant 8: without an audit record there is no answer.
-func TestNoAuditNoAnswer(t *testing.T) {
+func TestNoResponseWithoutAuditRecord(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	refuse := func(when func(audit.Record) bool) {
 		w.audit.mu.Lock()
@@ -316,12 +316,12 @@ func TestNoAuditNoAnswer(t *testing.T) {
 	// failed.
 	refuse(func(r audit.Record) bool { return r.Phase == audit.PhaseOutcome })
 	_, err = w.PutSecret(ctx, su, "a/b", values("y"), nil)
-	wantCode(t, err, secret.CodeUnknown)
+	wantCode(t, err, secret.CodeOutcomeUnknown)
 }
 
 func TestAuditOrderAndDurability(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	n := w.audit.len()
 	w.log.before = func(*fsmpb.Command) {
 		if got := w.audit.since(n); !slices.Equal(got, []string{"secret.put intent allow"}) {
@@ -353,7 +353,7 @@ func TestAuditOrderAndDurability(t *testing.T) {
 // A flood of denials costs few records, whatever a caller asks for. Its end has the exact count.
 func TestDenialsAreCounted(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	n := w.audit.len()
 	const rounds = 50
 	for range rounds {
@@ -361,17 +361,17 @@ func TestDenialsAreCounted(t *testing.T) {
 		wantCode(t, err, secret.CodeDenied)
 		_, err = w.Transact(ctx, web, []store.Op{putOp("a/1", "x"), putOp("a/2", "x")})
 		wantCode(t, err, secret.CodeDenied)
-		wantCode(t, w.Ask(web, store.Act{Op: "cluster.status", Roles: []secret.Role{secret.RoleSuperuser}}), secret.CodeDenied)
+		wantCode(t, w.AuthorizeAdminRead(web, store.AdminOp{Op: "cluster.status", Roles: []secret.Role{secret.RoleSuperuser}}), secret.CodeDenied)
 		_, err = w.List(ctx, web, store.ListQuery{})
 		wantCode(t, err, secret.CodeDenied)
 	}
-	if err := w.EndSeries(); err != nil {
+	if err := w.FlushDenials(); err != nil {
 		t.Fatal(err)
 	}
-	if got := w.audit.len() - n; got != denials.Single+2 {
+	if got := w.audit.len() - n; got != denials.MaxIndividualRecords+2 {
 		t.Errorf("%d records of %d denials", got, 4*rounds)
 	}
-	if last := w.audit.last(); last.Phase != audit.PhaseCounted || last.Count != 4*rounds-denials.Single || last.Caller != web.Caller.ID {
+	if last := w.audit.last(); last.Phase != audit.PhaseSeriesEnd || last.Count != 4*rounds-denials.MaxIndividualRecords || last.Caller != web.Caller.ID {
 		t.Errorf("%+v", last)
 	}
 }
@@ -379,7 +379,7 @@ func TestDenialsAreCounted(t *testing.T) {
 // Invariant 4: while sealed, the store serves nothing and records no path.
 func TestSealed(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	w.keys.mu.Lock()
 	w.keys.sealed = true
@@ -395,7 +395,7 @@ func TestSealed(t *testing.T) {
 	_, err = w.ListAll(ctx, su)
 	wantCode(t, err, secret.CodeSealed)
 	for _, r := range w.audit.records[n:] {
-		if r.Path != "" || r.Decision != audit.Refuse {
+		if r.Path != "" || r.Decision != audit.DecisionRefuse {
 			t.Errorf("%+v", r)
 		}
 	}
@@ -415,7 +415,7 @@ func TestSealed(t *testing.T) {
 // if this peer still has keys or gets them.
 func TestSealedByAnOperator(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/b", values("x"), nil)
 	seal := func(sealed bool) {
 		w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_SetSeal{SetSeal: &fsmpb.SetSeal{Sealed: sealed, ExpectedGeneration: w.machine.View().Seal().Generation}}})
@@ -436,9 +436,9 @@ func TestSealedByAnOperator(t *testing.T) {
 }
 
 // A caller without the right to write never enters the queue, so it cannot delay other writers.
-func TestStrangersDoNotQueue(t *testing.T) {
+func TestUnauthorizedCallersDoNotQueue(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	inside, release := make(chan struct{}), make(chan struct{})
 	w.log.onRead = func() { close(inside); <-release }
 	var wg sync.WaitGroup
@@ -458,16 +458,16 @@ func TestStrangersDoNotQueue(t *testing.T) {
 }
 
 // Invariant 8: the outcome of a change is recorded even if the caller leaves early.
-func TestOutcomeIsOnRecordWhenTheCallerLeaves(t *testing.T) {
+func TestOutcomeIsAuditedAfterCallerDisconnects(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	leaving, leave := context.WithCancel(ctx)
 	first := true
 	w.log.fail = func() (bool, error) {
 		if first {
 			first = false
 			leave()
-			return true, secret.Errorf(secret.CodeUnknown, "connection lost")
+			return true, secret.Errorf(secret.CodeOutcomeUnknown, "connection lost")
 		}
 		return false, nil
 	}
@@ -481,12 +481,12 @@ func TestOutcomeIsOnRecordWhenTheCallerLeaves(t *testing.T) {
 }
 
 // A retry that gets the result of its first attempt is recorded like any other change.
-func TestAnsweredRetryIsOnRecord(t *testing.T) {
+func TestAnsweredRetryIsAudited(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	zero := secret.Version(0)
 	r := su
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
 	first, err := w.PutSecret(ctx, r, "a/b", values("x"), &zero)
 	if err != nil {
 		t.Fatal(err)
@@ -503,8 +503,8 @@ func TestAnsweredRetryIsOnRecord(t *testing.T) {
 // Opening the store while entries are applied must not lose an entry.
 func TestOpenAmongWrites(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	writer := w.other()
+	w := newFixture(t)
+	writer := w.newPeerStore()
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for i := range 300 {
@@ -527,7 +527,7 @@ func TestOpenAmongWrites(t *testing.T) {
 // A publication never changes, whatever is written while it is being read.
 func TestListAmongWrites(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -538,7 +538,7 @@ func TestListAmongWrites(t *testing.T) {
 			}
 		}
 	}()
-	reader := w.other()
+	reader := w.newPeerStore()
 	for last := 0; ; {
 		page, err := list(reader, su, store.ListQuery{Prefix: "p/"})
 		if err != nil || len(page.keys) < last || !slices.IsSorted(page.keys) {
@@ -556,7 +556,7 @@ func TestListAmongWrites(t *testing.T) {
 // A snapshot that is installed under an open store replaces everything that the store shows.
 func TestSnapshotUnderAnOpenStore(t *testing.T) {
 	t.Parallel()
-	w, source := newWorld(t), newWorld(t)
+	w, source := newFixture(t), newFixture(t)
 	w.PutSecret(ctx, su, "a/b", values("old"), nil)
 	w.allow("old", "a", secret.Read)
 	source.PutSecret(ctx, su, "c/d", values("new"), nil)
@@ -579,9 +579,9 @@ func TestSnapshotUnderAnOpenStore(t *testing.T) {
 }
 
 // An unauthorised caller learns nothing from the refusal of a bad path.
-func TestAuthorisationComesBeforeValidation(t *testing.T) {
+func TestAuthorizationComesBeforeValidation(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	long := strings.Repeat("x", 5000)
 	for _, path := range []string{"", "/a", "a//b", "a/../b", "a\nb", long, "spike/system/acl"} {
 		_, err := w.GetSecret(ctx, web, path, 0)
@@ -592,22 +592,22 @@ func TestAuthorisationComesBeforeValidation(t *testing.T) {
 		wantCode(t, err, secret.CodeInvalid)
 	}
 	invalid := secret.Invalid("path pattern", "no pattern")
-	wantCode(t, w.RefusePolicy(ctx, web, "p", invalid), secret.CodeDenied)
-	wantCode(t, w.RefusePolicy(ctx, su, "p", invalid), secret.CodeInvalid)
-	_, err := w.Verify(ctx, web, nil, nil) // only for the bootstrap job
+	wantCode(t, w.RejectInvalidPolicy(ctx, web, "p", invalid), secret.CodeDenied)
+	wantCode(t, w.RejectInvalidPolicy(ctx, su, "p", invalid), secret.CodeInvalid)
+	_, err := w.VerifyBootstrap(ctx, web, nil, nil) // only for the bootstrap job
 	wantCode(t, err, secret.CodeDenied)
 }
 
 func TestLimits(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	_, err := w.PutSecret(ctx, su, "a/b", values(strings.Repeat("x", 2<<20)), nil)
 	wantCode(t, err, secret.CodeTooLarge)
 	_, err = w.PutSecret(ctx, su, "a/b", secret.Values{"a\n": secret.Text("x")}, nil)
 	wantCode(t, err, secret.CodeInvalid)
 	_, err = w.DeleteVersions(ctx, su, "a/b", make([]secret.Version, 1001))
 	wantCode(t, err, secret.CodeInvalid)
-	_, _, err = w.EncryptWire(ctx, su, make([]byte, store.MaxCipherBytes+1))
+	_, _, err = w.Encrypt(ctx, su, make([]byte, store.MaxCipherBytes+1))
 	wantCode(t, err, secret.CodeTooLarge)
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{StateLimitBytes: 1}}}})
 	_, err = w.PutSecret(ctx, su, "a/b", values("x"), nil)
@@ -617,7 +617,7 @@ func TestLimits(t *testing.T) {
 // The count of damaged records covers the current ones: it falls when such a record is deleted or replaced.
 func TestDamagedRecordsThatAreDeleted(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for _, path := range []string{"good", "lost"} {
 		if _, err := w.PutSecret(ctx, su, path, values("1"), nil); err != nil {
 			t.Fatal(err)
@@ -629,7 +629,7 @@ func TestDamagedRecordsThatAreDeleted(t *testing.T) {
 	if err := w.Open(); err != nil {
 		t.Fatal(err)
 	}
-	if n := w.Damaged(); n != 2 {
+	if n := w.DamagedRecords(); n != 2 {
 		t.Errorf("%d records are damaged, not 2", n)
 	}
 	if value := w.read("lost"); value != `{"v":"1"}` {
@@ -638,12 +638,12 @@ func TestDamagedRecordsThatAreDeleted(t *testing.T) {
 	if _, err := w.PurgeSecret(ctx, su, "lost"); err != nil {
 		t.Fatal(err)
 	}
-	if n := w.Damaged(); n != 1 {
+	if n := w.DamagedRecords(); n != 1 {
 		t.Errorf("after the purge %d records are damaged, not 1", n)
 	}
 	w.keys.lost = "nothing"
 	w.allow("lost", "y", secret.Read)
-	if n := w.Damaged(); n != 0 {
+	if n := w.DamagedRecords(); n != 0 {
 		t.Errorf("after the new policy %d records are damaged, not 0", n)
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// streamAgain is the time after which a stream must be authorised again.
-const streamAgain = time.Second
+// streamReauthorizeInterval is the time after which a stream must be authorised again.
+const streamReauthorizeInterval = time.Second
 
 // EncryptStream is EncryptWire for data of any length. It writes the ciphertext of the written
 // data to dst. The ciphertext is complete once Close has returned nil.
@@ -18,95 +18,95 @@ const streamAgain = time.Second
 // authorised again each second, and as soon as this peer sees a change of the policies. So a
 // revocation ends it.
 func (s *Store) EncryptStream(ctx context.Context, r Request, dst io.Writer) (io.WriteCloser, error) {
-	granted, err := s.grantStream(ctx, r, "cipher.encrypt")
+	granted, err := s.authorizeStream(ctx, r, "cipher.encrypt")
 	if err != nil {
 		return nil, err
 	}
 	w, err := s.cfg.Keys.EncryptStream(dst)
-	return grantedWriter{granted, w}, err
+	return authorizedWriter{granted, w}, err
 }
 
 // DecryptStream reverses EncryptStream, on any peer. The reader returns only authentic data.
 // The data is complete if the reader ends with io.EOF.
 func (s *Store) DecryptStream(ctx context.Context, r Request, src io.Reader) (io.Reader, error) {
-	granted, err := s.grantStream(ctx, r, "cipher.decrypt")
+	granted, err := s.authorizeStream(ctx, r, "cipher.decrypt")
 	if err != nil {
 		return nil, err
 	}
 	reader, err := s.cfg.Keys.DecryptStream(src)
-	return grantedReader{granted, reader}, err
+	return authorizedReader{granted, reader}, err
 }
 
-// grant is an authorisation that is renewed from time to time. It belongs to one goroutine.
-type grant struct {
-	s        *Store
-	ctx      context.Context
-	r        Request
-	op       string
-	revision uint64 // policy revision that it was decided on
-	decided  time.Time
+// streamAuthorization is an authorisation that is renewed from time to time. It belongs to one goroutine.
+type streamAuthorization struct {
+	s              *Store
+	ctx            context.Context
+	r              Request
+	op             string
+	policyRevision uint64 // policy revision that it was decided on
+	authorizedAt   time.Time
 }
 
-func (s *Store) grantStream(ctx context.Context, r Request, op string) (*grant, error) {
-	bounded, cancel := s.bounded(ctx)
+func (s *Store) authorizeStream(ctx context.Context, r Request, op string) (*streamAuthorization, error) {
+	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
-	p, err := s.read(bounded, r, op, "", secret.SystemCipher, secret.Execute, nil)
+	p, err := s.authorizeRead(bounded, r, op, "", secret.SystemCipher, secret.Execute, nil)
 	if err != nil {
 		return nil, err
 	}
-	return &grant{s, ctx, r, op, p.view.PolicyRevision(), s.cfg.Now()}, nil
+	return &streamAuthorization{s, ctx, r, op, p.view.PolicyRevision(), s.cfg.Now()}, nil
 }
 
-// holds authorises the stream again if that is due. Only a denial is recorded again.
-func (g *grant) holds() error {
+// reauthorize authorises the stream again if that is due. Only a denial is recorded again.
+func (g *streamAuthorization) reauthorize() error {
 	if err := g.ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the stream was given up", Cause: err}
 	}
-	p, err := g.s.current()
+	p, err := g.s.localState()
 	if err != nil {
 		return err
 	}
-	if now := g.s.cfg.Now(); p.view.PolicyRevision() != g.revision || now.Sub(g.decided) >= streamAgain {
-		if p, err = g.s.freshWithin(g.ctx); err != nil {
+	if now := g.s.cfg.Now(); p.view.PolicyRevision() != g.policyRevision || now.Sub(g.authorizedAt) >= streamReauthorizeInterval {
+		if p, err = g.s.linearizableStateWithTimeout(g.ctx); err != nil {
 			return err
 		}
 		if !p.policies.Decide(g.r.Caller, secret.Execute, secret.SystemCipher).Allowed {
 			return g.s.deny(g.r, g.op, "", p)
 		}
-		g.revision, g.decided = p.view.PolicyRevision(), now
+		g.policyRevision, g.authorizedAt = p.view.PolicyRevision(), now
 	}
 	return nil
 }
 
-type grantedWriter struct {
-	*grant
+type authorizedWriter struct {
+	*streamAuthorization
 	io.WriteCloser
 }
 
-func (w grantedWriter) Write(p []byte) (int, error) {
-	if err := w.holds(); err != nil {
+func (w authorizedWriter) Write(p []byte) (int, error) {
+	if err := w.reauthorize(); err != nil {
 		return 0, err
 	}
 	return w.WriteCloser.Write(p)
 }
 
-func (w grantedWriter) Close() error {
-	if err := w.holds(); err != nil {
+func (w authorizedWriter) Close() error {
+	if err := w.reauthorize(); err != nil {
 		return err
 	}
 	return w.WriteCloser.Close()
 }
 
-type grantedReader struct {
-	*grant
+type authorizedReader struct {
+	*streamAuthorization
 	io.Reader
 }
 
 // Read checks the authorisation after it has read, because it may wait long for the caller's
 // data.
-func (r grantedReader) Read(p []byte) (int, error) {
+func (r authorizedReader) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
-	if ended := r.holds(); ended != nil {
+	if ended := r.reauthorize(); ended != nil {
 		clear(p[:n])
 		return 0, ended
 	}

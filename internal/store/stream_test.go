@@ -19,10 +19,10 @@ import (
 // the keys.
 func TestStreamsAreDecidedAgain(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	now := time.Unix(1000, 0)
 	log := &fakeLog{machine: w.machine, shared: w.log}
-	s := store.New(store.Config{Machine: w.machine, Log: log, Keys: w.keys, Recorder: w.audit, Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return now }, Timeout: time.Second})
+	s := store.New(store.Config{Machine: w.machine, Log: log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return now }, Timeout: time.Second})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
 	}
@@ -83,14 +83,14 @@ func TestStreamsAreDecidedAgain(t *testing.T) {
 // later, however long the wait was.
 func TestStreamEndsWhileItWaits(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	now := time.Unix(1000, 0)
-	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, Recorder: w.audit, Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return now }, Timeout: time.Second})
+	s := store.New(store.Config{Machine: w.machine, Log: w.log, Keys: w.keys, AuditLog: w.audit, Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return now }, Timeout: time.Second})
 	if err := s.Open(); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	late := afterwards{bytes.NewReader(make([]byte, 100)), cancel}
+	late := hookReader{bytes.NewReader(make([]byte, 100)), cancel}
 	caller := secret.Caller{ID: "spiffe://spike.ist/spike/workload/role/lite", Role: secret.RoleLite}
 	opened, err := s.DecryptStream(ctx, store.Request{ID: "1", Caller: caller}, late)
 	if err != nil {
@@ -101,13 +101,13 @@ func TestStreamEndsWhileItWaits(t *testing.T) {
 	}
 }
 
-// afterwards is a reader that returns data only after something else has happened.
-type afterwards struct {
+// hookReader is a reader that returns data only after something else has happened.
+type hookReader struct {
 	io.Reader
 	happens func()
 }
 
-func (a afterwards) Read(p []byte) (int, error) {
+func (a hookReader) Read(p []byte) (int, error) {
 	a.happens()
 	return a.Reader.Read(p)
 }
@@ -115,14 +115,14 @@ func (a afterwards) Read(p []byte) (int, error) {
 // A read passes on the end of its source. After a seal, it leaves no plaintext in the buffer.
 func TestEndedStreamLeavesNoPlaintext(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	for want, src := range map[error]io.Reader{io.EOF: bytes.NewReader(nil), errDisk: iotest.ErrReader(errDisk)} {
 		opened, err := w.DecryptStream(ctx, su, src)
 		if err != nil || !errors.Is(errOf(opened.Read(make([]byte, 1))), want) {
 			t.Errorf("the stream does not end with %v: %v", want, err)
 		}
 	}
-	opened, err := w.DecryptStream(ctx, su, afterwards{bytes.NewReader([]byte("key")), w.Close})
+	opened, err := w.DecryptStream(ctx, su, hookReader{bytes.NewReader([]byte("key")), w.Close})
 	wantCode(t, err, "")
 	var buffer [3]byte
 	wantCode(t, errOf(opened.Read(buffer[:])), secret.CodeSealed)

@@ -13,100 +13,100 @@ import (
 
 // transaction holds the operations of one request while they are carried out.
 type transaction struct {
-	store *Store
-	spike bool // see Request.Spike
-	ops   []Op
-	// listed is set if the caller gave a list of operations. Errors then carry the operation's
+	store               *Store
+	skipDeletedVersions bool // see Request.SkipDeletedVersions
+	ops                 []Op
+	// isExplicit is set if the caller gave a list of operations. Errors then carry the operation's
 	// number, and the total size of the values is limited.
-	listed bool
-	plain  [][]byte // encoded values of the puts
-	tokens []fsm.Token
-	keyIDs [][]byte
+	isExplicit bool
+	plaintexts [][]byte // encoded values of the puts
+	tokens     []fsm.Token
+	keyIDs     [][]byte
 }
 
 var operationKinds = map[OpKind]fsmpb.Operation_Kind{OpPut: fsmpb.Operation_PUT, OpDelete: fsmpb.Operation_DELETE,
 	opUndelete: fsmpb.Operation_UNDELETE, OpDestroy: fsmpb.Operation_DESTROY, OpPurge: fsmpb.Operation_PURGE}
 
 // run carries out the operations as one change.
-func (t *transaction) run(ctx context.Context, r Request, name string) (Transacted, error) {
+func (t *transaction) run(ctx context.Context, r Request, name string) (TransactionResult, error) {
 	defer t.wipe()
-	t.spike = r.Spike
-	c := change{op: name, listed: t.listed, fingerprint: t.encode, validate: t.validate}
-	c.build = func(p *published, now *fsmpb.Current) (*fsmpb.Command, error) { return t.build(ctx, p, now) }
+	t.skipDeletedVersions = r.SkipDeletedVersions
+	c := writeOp{op: name, isTransaction: t.isExplicit, fingerprint: t.encode, validate: t.validate}
+	c.build = func(p *readState, now *fsmpb.Current) (*fsmpb.Command, error) { return t.build(ctx, p, now) }
 	for _, o := range t.ops {
-		c.acts = append(c.acts, act{op: "secret." + string(o.Kind), object: o.Path, on: decidable(o.Path), want: secret.Write})
+		c.checks = append(c.checks, accessCheck{op: "secret." + string(o.Kind), object: o.Path, path: pathForAuthorization(o.Path), permission: secret.Write})
 	}
-	result, err := t.store.change(ctx, r, c)
+	result, err := t.store.write(ctx, r, c)
 	if err != nil {
-		return Transacted{}, err
+		return TransactionResult{}, err
 	}
 	if len(result.Operations) != len(t.ops) {
-		return Transacted{}, unknownOutcome(fmt.Errorf("%d results of %d operations", len(result.Operations), len(t.ops)))
+		return TransactionResult{}, unknownOutcomeError(fmt.Errorf("%d results of %d operations", len(result.Operations), len(t.ops)))
 	}
-	done := Transacted{Index: result.Index, Operations: make([]Changed, len(t.ops))}
+	done := TransactionResult{Index: result.Index, Operations: make([]WriteResult, len(t.ops))}
 	for i, o := range result.Operations {
-		done.Operations[i] = Changed{secret.Version(o.Version), numbered(o.Versions), result.Index}
+		done.Operations[i] = WriteResult{secret.Version(o.Version), toVersions(o.Versions), result.Index}
 	}
 	return done, nil
 }
 
-// measure checks the limits of the whole transaction before any operation is encoded.
-func (t *transaction) measure() error {
+// checkLimits checks the limits of the whole transaction before any operation is encoded.
+func (t *transaction) checkLimits() error {
 	switch n := len(t.ops); {
 	case n == 0:
 		return secret.Invalid("operations", "a transaction has at least one operation")
 	case n > MaxOperations:
-		return errTransactionTooLarge(fmt.Sprintf("a transaction has at most %d operations", MaxOperations))
+		return transactionTooLargeError(fmt.Sprintf("a transaction has at most %d operations", MaxOperations))
 	}
 	versions := 0
 	for i, o := range t.ops {
 		switch o.Kind {
 		case OpPut, OpDelete, OpDestroy, OpPurge:
 		default:
-			return OfOperation(i+1, secret.Invalid("op", "an operation is one of put, delete, destroy and purge"))
+			return WithOpIndex(i+1, secret.Invalid("op", "an operation is one of put, delete, destroy and purge"))
 		}
 		if versions += len(o.Versions); o.Kind == OpDelete && len(o.Versions) == 0 {
 			versions++ // the newest one
 		}
 	}
-	if versions > maxVersionsNamed {
-		return errTransactionTooLarge("a transaction deletes or destroys at most 1000 versions")
+	if versions > maxVersionsPerRequest {
+		return transactionTooLargeError("a transaction deletes or destroys at most 1000 versions")
 	}
 	return nil
 }
 
-func errTransactionTooLarge(message string) error {
+func transactionTooLargeError(message string) error {
 	return &secret.Error{Code: secret.CodeTooLarge, Subject: "operations", Message: message}
 }
 
 // encode encodes the values, and returns the fingerprint that binds the write id to this
 // request.
 func (t *transaction) encode() (fingerprint [][]byte, err error) {
-	t.plain = make([][]byte, len(t.ops))
+	t.plaintexts = make([][]byte, len(t.ops))
 	size := 0
 	for i, o := range t.ops {
 		if o.Kind == OpPut {
-			if t.plain[i], err = o.Values.Plaintext(); err != nil {
-				return nil, never(t.about(i, err))
+			if t.plaintexts[i], err = o.Values.Plaintext(); err != nil {
+				return nil, markFinal(t.wrapOpError(i, err))
 			}
-			if size += len(t.plain[i]); t.listed && size > MaxTransactionBytes {
-				return nil, never(errTransactionTooLarge("the values of a transaction have at most 1 MiB in all"))
+			if size += len(t.plaintexts[i]); t.isExplicit && size > MaxTransactionBytes {
+				return nil, markFinal(transactionTooLargeError("the values of a transaction have at most 1 MiB in all"))
 			}
 		}
 		var versions, expect []byte
 		for _, v := range o.Versions {
 			versions = binary.BigEndian.AppendUint64(versions, uint64(v))
 		}
-		if o.Expect != nil {
-			expect = binary.BigEndian.AppendUint64(nil, uint64(*o.Expect))
+		if o.ExpectedVersion != nil {
+			expect = binary.BigEndian.AppendUint64(nil, uint64(*o.ExpectedVersion))
 		}
-		fingerprint = append(fingerprint, []byte(o.Kind), []byte(o.Path), t.plain[i], versions, expect)
+		fingerprint = append(fingerprint, []byte(o.Kind), []byte(o.Path), t.plaintexts[i], versions, expect)
 	}
 	return fingerprint, nil
 }
 
 func (t *transaction) wipe() {
-	for _, plain := range t.plain {
+	for _, plain := range t.plaintexts {
 		clear(plain)
 	}
 }
@@ -117,14 +117,14 @@ func (t *transaction) validate() error {
 	named := map[string]bool{}
 	t.tokens, t.keyIDs = make([]fsm.Token, len(t.ops)), make([][]byte, len(t.ops))
 	for i, o := range t.ops {
-		err := writable(o.Path)
+		err := validateWritablePath(o.Path)
 		switch {
 		case err != nil:
 		case named[o.Path]:
 			err = secret.Invalid("path", "a transaction names a path once")
 		case o.Kind != OpPut && o.Values != nil:
 			err = secret.Invalid("values", "only a put has values")
-		case len(o.Versions) > maxVersionsNamed:
+		case len(o.Versions) > maxVersionsPerRequest:
 			err = secret.Invalid("versions", "more than 1000 versions are named")
 		case o.Kind == OpDestroy && len(o.Versions) == 0:
 			err = secret.Invalid("versions", "name the versions to destroy")
@@ -136,58 +136,58 @@ func (t *transaction) validate() error {
 			t.tokens[i], t.keyIDs[i], err = t.store.cfg.Keys.Token(replica.KindValue, o.Path)
 		}
 		if err != nil {
-			return t.about(i, err)
+			return t.wrapOpError(i, err)
 		}
 		named[o.Path] = true
 	}
 	return nil
 }
 
-func (t *transaction) build(ctx context.Context, p *published, now *fsmpb.Current) (*fsmpb.Command, error) {
+func (t *transaction) build(ctx context.Context, p *readState, now *fsmpb.Current) (*fsmpb.Command, error) {
 	tx := &fsmpb.Transaction{Operations: make([]*fsmpb.Operation, len(t.ops))}
 	for i := range t.ops {
-		at := targetAt(p, t.tokens[i], t.keyIDs[i])
-		at.quota = p.quotaOf(t.ops[i].Path)
+		at := secretStateAt(p, t.tokens[i], t.keyIDs[i])
+		at.quotaID = p.quotaIDFor(t.ops[i].Path)
 		if now != nil && i < len(now.Secrets) {
 			c := now.Secrets[i]
-			at.revision, at.next, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired, c.DeleteAfter
+			at.revision, at.nextVersion, at.casRequired, at.deleteAfter = c.Revision, c.NextVersion, c.CasRequired, c.DeleteAfter
 		}
-		operation, err := t.operation(ctx, i, at)
+		operation, err := t.buildOperation(ctx, i, at)
 		if err != nil {
-			return nil, t.about(i, err)
+			return nil, t.wrapOpError(i, err)
 		}
 		tx.Operations[i] = operation
 	}
 	return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
 }
 
-// operation returns operation i, for the secret at.
-func (t *transaction) operation(ctx context.Context, i int, at target) (*fsmpb.Operation, error) {
+// buildOperation returns operation i, for the secret at.
+func (t *transaction) buildOperation(ctx context.Context, i int, at secretState) (*fsmpb.Operation, error) {
 	o := t.ops[i]
-	if err := at.expect(o.Expect); err != nil {
+	if err := at.checkExpectedVersion(o.ExpectedVersion); err != nil {
 		return nil, err
 	}
 	operation := &fsmpb.Operation{Kind: operationKinds[o.Kind], Token: at.token[:], ExpectedRevision: at.revision}
 	var err error
 	if o.Kind != OpPut {
 		if at.revision == 0 {
-			return nil, errNoSecret()
+			return nil, secretNotFoundError()
 		}
-		operation.Versions = t.versions(o, at)
+		operation.Versions = t.resolveVersions(o, at)
 		if o.Kind == opUndelete {
-			operation.Expires, err = t.store.deadline(ctx, at.deleteAfter)
+			operation.Expires, err = t.store.expiryTime(ctx, at.deleteAfter)
 		}
 		return operation, err
 	}
-	if at.casRequired && o.Expect == nil {
+	if at.casRequired && o.ExpectedVersion == nil {
 		return nil, &secret.Error{Code: secret.CodeInvalid, Subject: "expectedVersion", Reason: secret.ReasonVersionRequired,
 			Message: "this secret takes a new value only with the number of the version that it follows"}
 	}
-	operation.Version, operation.Quota = at.next, at.quota
-	if operation.Expires, err = t.store.deadline(ctx, at.deleteAfter); err != nil {
+	operation.Version, operation.Quota = at.nextVersion, at.quotaID
+	if operation.Expires, err = t.store.expiryTime(ctx, at.deleteAfter); err != nil {
 		return nil, err
 	}
-	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, at.token, at.next, t.plain[i]); err != nil {
+	if operation.Value, err = t.store.cfg.Keys.Encrypt(replica.KindValue, at.token, at.nextVersion, t.plaintexts[i]); err != nil {
 		return nil, err
 	}
 	if at.revision == 0 {
@@ -197,32 +197,32 @@ func (t *transaction) operation(ctx context.Context, i int, at target) (*fsmpb.O
 	return operation, err
 }
 
-// versions returns the versions that an operation names. The state machine has SPIKE's rules for those
+// resolveVersions returns the versions that an operation names. The state machine has SPIKE's rules for those
 // that it leaves open. Everywhere else they are the newest version.
-func (t *transaction) versions(o Op, at target) (numbers []uint64) {
-	newest := at.next - 1
+func (t *transaction) resolveVersions(o Op, at secretState) (numbers []uint64) {
+	newest := at.nextVersion - 1
 	for _, v := range o.Versions {
-		if v == 0 && !t.spike {
+		if v == 0 && !t.skipDeletedVersions {
 			v = secret.Version(newest)
 		}
 		numbers = append(numbers, uint64(v))
 	}
-	if len(numbers) == 0 && o.Kind != OpPurge && !t.spike {
+	if len(numbers) == 0 && o.Kind != OpPurge && !t.skipDeletedVersions {
 		numbers = []uint64{newest}
 	}
 	return numbers
 }
 
-// about returns an error about operation i. It carries the number if the caller gave a list.
-func (t *transaction) about(i int, err error) error {
-	if !t.listed {
+// wrapOpError returns an error about operation i. It carries the number if the caller gave a list.
+func (t *transaction) wrapOpError(i int, err error) error {
+	if !t.isExplicit {
 		return err
 	}
-	return OfOperation(i+1, err)
+	return WithOpIndex(i+1, err)
 }
 
-// OfOperation returns err with the number of its operation in a transaction; 0 means none.
-func OfOperation(number int, err error) error {
+// WithOpIndex returns err with the number of its operation in a transaction; 0 means none.
+func WithOpIndex(number int, err error) error {
 	e, ok := err.(*secret.Error)
 	if !ok || number == 0 {
 		return err
@@ -236,42 +236,42 @@ func OfOperation(number int, err error) error {
 	return &numbered
 }
 
-// writable checks the path of a secret that is to be changed.
-func writable(path string) error {
+// validateWritablePath checks the path of a secret that is to be changed.
+func validateWritablePath(path string) error {
 	parsed, err := secret.ParsePath(path)
 	if err != nil {
 		return err
 	}
-	if parsed.Reserved() {
+	if parsed.IsReserved() {
 		return secret.Invalid("path", "paths below spike/system/ are reserved")
 	}
 	return nil
 }
 
-// target is the state of a secret that a change is decided on. It comes from the view or from a
+// secretState is the state of a secret that a change is decided on. It comes from the view or from a
 // rejection.
-type target struct {
+type secretState struct {
 	token       fsm.Token
 	keyID       []byte
 	revision    uint64 // 0: the secret does not exist
-	next        uint64 // number of the next version
+	nextVersion uint64 // number of the next version
 	casRequired bool
 	deleteAfter uint64 // seconds from a put to the deletion of its version; 0: never
-	quota       uint64 // id of the quota that the secret counts to; 0: none
+	quotaID     uint64 // id of the quota that the secret counts to; 0: none
 }
 
-// targetAt returns the state of a secret in p.
-func targetAt(p *published, token fsm.Token, keyID []byte) target {
-	t := target{token: token, keyID: keyID, next: 1}
+// secretStateAt returns the state of a secret in p.
+func secretStateAt(p *readState, token fsm.Token, keyID []byte) secretState {
+	t := secretState{token: token, keyID: keyID, nextVersion: 1}
 	if record, ok := p.view.Secret(token); ok {
-		t.revision, t.next, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record), record.CasRequired, record.DeleteAfter
+		t.revision, t.nextVersion, t.casRequired, t.deleteAfter = record.Revision, fsm.NextVersion(record), record.CasRequired, record.DeleteAfter
 	}
 	return t
 }
 
-// expect returns an error if version is not nil and not the newest version.
-func (t target) expect(version *secret.Version) error {
-	newest := secret.Version(t.next - 1)
+// checkExpectedVersion returns an error if version is not nil and not the newest version.
+func (t secretState) checkExpectedVersion(version *secret.Version) error {
+	newest := secret.Version(t.nextVersion - 1)
 	if version == nil || *version == newest {
 		return nil
 	}
@@ -280,7 +280,7 @@ func (t target) expect(version *secret.Version) error {
 	return e
 }
 
-func numbered(numbers []uint64) (versions []secret.Version) {
+func toVersions(numbers []uint64) (versions []secret.Version) {
 	for _, v := range numbers {
 		versions = append(versions, secret.Version(v))
 	}

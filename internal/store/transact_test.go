@@ -16,12 +16,12 @@ func putOp(path, value string) store.Op {
 	return store.Op{Kind: store.OpPut, Path: path, Values: values(value)}
 }
 
-func (o expecting) at(v secret.Version) store.Op {
-	o.Op.Expect = &v
+func (o opBuilder) at(v secret.Version) store.Op {
+	o.Op.ExpectedVersion = &v
 	return o.Op
 }
 
-type expecting struct{ store.Op }
+type opBuilder struct{ store.Op }
 
 func operationOf(t *testing.T, err error) int {
 	t.Helper()
@@ -34,7 +34,7 @@ func operationOf(t *testing.T, err error) int {
 
 func TestTransact(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	n := w.audit.len()
 	done, err := w.Transact(ctx, su, []store.Op{putOp("a/1", "x"), putOp("a/2", "y")})
 	if err != nil || len(done.Operations) != 2 || done.Operations[1].Version != 1 {
@@ -47,7 +47,7 @@ func TestTransact(t *testing.T) {
 	if w.audit.durable[n] || !w.audit.durable[n+1] {
 		t.Fatal("the last of the intents is made durable, and with it all")
 	}
-	one := expecting{putOp("a/2", "z")}.at(1)
+	one := opBuilder{putOp("a/2", "z")}.at(1)
 	if _, err = w.Transact(ctx, su, []store.Op{{Kind: store.OpPurge, Path: "a/1"}, one}); err != nil {
 		t.Fatal(err)
 	}
@@ -70,8 +70,8 @@ func TestTransact(t *testing.T) {
 // expectation that no longer holds ends the transaction.
 func TestTransactionIsDecidedAgain(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	other := w.other()
+	w := newFixture(t)
+	other := w.newPeerStore()
 	w.Transact(ctx, su, []store.Op{putOp("a/1", "x"), putOp("a/2", "x")})
 	meanwhile := func(*fsmpb.Command) {
 		if _, err := other.PutSecret(ctx, su, "a/2", values("other"), nil); err != nil {
@@ -91,7 +91,7 @@ func TestTransactionIsDecidedAgain(t *testing.T) {
 		t.Fatal(w.read("a/2"))
 	}
 	w.log.before = meanwhile
-	_, err = w.Transact(ctx, su, []store.Op{putOp("a/1", "z"), expecting{putOp("a/2", "z")}.at(3)})
+	_, err = w.Transact(ctx, su, []store.Op{putOp("a/1", "z"), opBuilder{putOp("a/2", "z")}.at(3)})
 	wantCode(t, err, secret.CodeConflict)
 	if operationOf(t, err) != 2 || err.(*secret.Error).Current != 4 || w.read("a/1") != `{"v":"y"}` {
 		t.Fatalf("%+v, %s", err, w.read("a/1"))
@@ -108,7 +108,7 @@ func TestTransactionIsDecidedAgain(t *testing.T) {
 // path, existing or not.
 func TestTransactionIsDeniedWhole(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.allow("web", "mine/", secret.Write)
 	if _, err := w.Transact(ctx, web, []store.Op{putOp("mine/1", "x"), putOp("mine/2", "x")}); err != nil {
 		t.Fatal(err)
@@ -143,7 +143,7 @@ func TestTransactionIsDeniedWhole(t *testing.T) {
 
 func TestTransactionLimits(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	many := make([]store.Op, store.MaxOperations+1)
 	for i := range many {
 		many[i] = putOp(fmt.Sprintf("a/%d", i), "x")
@@ -186,15 +186,15 @@ func TestTransactionLimits(t *testing.T) {
 // persisted, so that its own changes conflict with the retry.
 func TestTransactionRetries(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newFixture(t)
 	w.PutSecret(ctx, su, "a/2", values("x"), nil)
 	r := su
-	r.Write = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
-	ops := []store.Op{expecting{putOp("a/1", "x")}.at(0), {Kind: store.OpPurge, Path: "a/2"}}
+	r.WriteID = store.WriteID{ID: [16]byte{1}, Index: w.Index()}
+	ops := []store.Op{opBuilder{putOp("a/1", "x")}.at(0), {Kind: store.OpPurge, Path: "a/2"}}
 	tries := 0
 	w.log.fail = func() (bool, error) {
 		if tries++; tries <= 2 {
-			return tries == 1, secret.Errorf(secret.CodeUnknown, "connection lost")
+			return tries == 1, secret.Errorf(secret.CodeOutcomeUnknown, "connection lost")
 		}
 		return false, nil
 	}
@@ -202,7 +202,7 @@ func TestTransactionRetries(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	again, err := w.other().Transact(ctx, r, ops)
+	again, err := w.newPeerStore().Transact(ctx, r, ops)
 	if err != nil || again.Index != first.Index || again.Operations[0].Version != 1 {
 		t.Fatal(first, again, err)
 	}
@@ -217,8 +217,8 @@ func TestTransactionRetries(t *testing.T) {
 // writes. No reader sees half of a transaction.
 func TestTransactionsBesideOneAnother(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	peers := []*store.Store{w.Store, w.other()}
+	w := newFixture(t)
+	peers := []*store.Store{w.Store, w.newPeerStore()}
 	if _, err := w.Transact(ctx, su, []store.Op{putOp("a/1", "start"), putOp("a/2", "start")}); err != nil {
 		t.Fatal(err)
 	}
@@ -254,8 +254,8 @@ func TestTransactionsBesideOneAnother(t *testing.T) {
 // holds for errors of this peer and of the state machine.
 func TestErrorsOfASingleWriteNameNoOperation(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	other := w.other()
+	w := newFixture(t)
+	other := w.newPeerStore()
 	w.log.must(t, &fsmpb.Command{Op: &fsmpb.Command_PutSettings{PutSettings: &fsmpb.PutSettings{
 		ExpectedRevision: w.machine.View().SettingsRevision(), Settings: &fsmpb.Settings{SecretLimitBytes: 1000}}}})
 	none := secret.Version(0)
@@ -269,7 +269,7 @@ func TestErrorsOfASingleWriteNameNoOperation(t *testing.T) {
 		"missing": {secret.CodeNotFound, false, func() error { _, err := w.PurgeSecret(ctx, su, "a/2"); return err }, []store.Op{{Kind: store.OpPurge, Path: "a/2"}}},
 		"gone":    {secret.CodeNotFound, true, func() error { _, err := w.PurgeSecret(ctx, su, "a/1"); return err }, []store.Op{purge}},
 		"conflict": {secret.CodeConflict, false, func() error { _, err := w.PutSecret(ctx, su, "a/1", values("y"), &none); return err },
-			[]store.Op{expecting{putOp("a/1", "y")}.at(0)}},
+			[]store.Op{opBuilder{putOp("a/1", "y")}.at(0)}},
 		"reserved": {secret.CodeInvalid, false, func() error { _, err := w.PurgeSecret(ctx, su, "spike/system/x"); return err },
 			[]store.Op{{Kind: store.OpPurge, Path: "spike/system/x"}}},
 		"too large": {secret.CodeTooLarge, false, func() error {
@@ -297,7 +297,7 @@ func TestErrorsOfASingleWriteNameNoOperation(t *testing.T) {
 // A transaction beyond a limit can never succeed, so its refusal is settled without a proposal.
 func TestTransactionAtItsLimits(t *testing.T) {
 	t.Parallel()
-	w := furnished(t)
+	w := newPopulatedFixture(t)
 	w.put("b", "1")
 	for over, code := range []secret.Code{"", secret.CodeTooLarge} {
 		for i, ops := range [][]store.Op{

@@ -15,13 +15,13 @@ import (
 // Bounds of one call of Watch. A batch ends with the entry that reaches a bound, because the
 // events of an entry are never split.
 const (
-	MaxWatchWait = 20 * time.Second
-	batchEvents  = 1000
-	batchBytes   = 256 << 10
+	MaxWatchWait   = 20 * time.Second
+	maxBatchEvents = 1000
+	maxBatchBytes  = 256 << 10
 )
 
-// lookEvents is the number of events that a watch decides on without taking a turn.
-const lookEvents = 16
+// eventsPerStep is the number of events that a watch decides on without taking a turn.
+const eventsPerStep = 16
 
 // WatchQuery selects the changes of one secret (Path), or of all secrets whose paths begin with
 // Prefix. An empty Prefix selects all.
@@ -37,18 +37,18 @@ type WatchQuery struct {
 	Wait time.Duration
 }
 
-func (q WatchQuery) scope() scope {
+func (q WatchQuery) scope() watchScope {
 	if q.Path != "" {
-		return scope{q.Path, false}
+		return watchScope{q.Path, false}
 	}
-	return scope{q.Prefix, true}
+	return watchScope{q.Prefix, true}
 }
 
-// Batch holds every change after WatchQuery.After up to Index that the caller may see. It never
+// WatchBatch holds every change after WatchQuery.After up to Index that the caller may see. It never
 // splits an entry. The events are in the order of the log, which is the same on all peers. The
 // next watch continues after Index. A batch may be empty before the wait is over, if this peer had
 // many changes to decide on.
-type Batch struct {
+type WatchBatch struct {
 	Events      []Event
 	Index       uint64
 	Incarnation uint64
@@ -64,53 +64,53 @@ type Batch struct {
 //
 // Errors:
 //
-//   - CodeForgotten: the cluster was recovered since After, or this peer no longer has the changes.
+//   - CodeCompacted: the cluster was recovered since After, or this peer no longer has the changes.
 //     In the second case, another peer may still have them.
 //   - CodeInvalid with the reason "foreign_index": After is in the future.
 //   - CodeOverloaded: too many long requests are under way at this peer.
 //   - The cause of the context, if that is a *secret.Error.
-func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (Batch, error) {
+func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (WatchBatch, error) {
 	timer := time.NewTimer(min(q.Wait, MaxWatchWait))
 	defer timer.Stop()
 	cursor, last := q.After, q.Wait <= 0
 	for {
-		p, err := s.freshWithin(ctx)
+		p, err := s.linearizableStateWithTimeout(ctx)
 		if ctx.Err() != nil {
-			return Batch{}, ended(ctx)
+			return WatchBatch{}, watchCanceledError(ctx)
 		}
 		sc := q.scope()
 		if err != nil {
-			return Batch{}, s.refuse(r, "secret.watch", sc.text, err)
+			return WatchBatch{}, s.rejectBeforeAuthorization(r, "secret.watch", sc.text, err)
 		}
-		by, may, sees := p.watchable(r.Caller, q)
+		by, may, sees := p.authorizeWatch(r.Caller, q)
 		if by == "" {
-			r.saw(p.view.Index())
-			return Batch{}, s.deny(r, "secret.watch", sc.text, p)
+			r.setResponseIndex(p.view.Index())
+			return WatchBatch{}, s.deny(r, "secret.watch", sc.text, p)
 		}
-		if err := s.resumable(p, q, cursor); err != nil {
-			r.saw(p.view.Index())
-			return Batch{}, s.refuseAllowed(r, "secret.watch", sc.text, err)
+		if err := s.validateWatch(p, q, cursor); err != nil {
+			r.setResponseIndex(p.view.Index())
+			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.text, err)
 		}
 		if cursor == 0 {
 			cursor = p.view.Index()
 		}
-		batch, err := s.batch(ctx, r, p, sc, cursor, sees)
+		batch, err := s.collectBatch(ctx, r, p, sc, cursor, sees)
 		if ctx.Err() != nil {
-			return Batch{}, ended(ctx)
+			return WatchBatch{}, watchCanceledError(ctx)
 		}
 		if err != nil {
-			return Batch{}, s.refuseAllowed(r, "secret.watch", sc.text, err)
+			return WatchBatch{}, s.rejectAfterAuthorization(r, "secret.watch", sc.text, err)
 		}
 		if len(batch.Events) > 0 || last || batch.Index < p.view.Index() {
-			_, batch.Incarnation = s.cluster(p)
-			r.saw(batch.Index)
-			if err := s.recordBatch(r, sc, by, batch, p); err != nil {
-				return Batch{}, err
+			_, batch.Incarnation = s.clusterIdentity(p)
+			r.setResponseIndex(batch.Index)
+			if err := s.auditBatch(r, sc, by, batch, p); err != nil {
+				return WatchBatch{}, err
 			}
 			return batch, nil
 		}
 		cursor = batch.Index
-		w, ok := s.wait(sc, may, p)
+		w, ok := s.addWaiter(sc, may, p)
 		if !ok {
 			continue
 		}
@@ -120,18 +120,18 @@ func (s *Store) Watch(ctx context.Context, r Request, q WatchQuery) (Batch, erro
 			last = true // one more round, so that the returned index is recent
 		case <-ctx.Done():
 		}
-		cursor = s.watchers.leave(w)
+		cursor = s.watchers.removeWaiter(w)
 	}
 }
 
-func (s *Store) freshWithin(ctx context.Context) (*published, error) {
-	ctx, cancel := s.bounded(ctx)
+func (s *Store) linearizableStateWithTimeout(ctx context.Context) (*readState, error) {
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	return s.fresh(ctx)
+	return s.linearizableState(ctx)
 }
 
-// ended returns the error for a watch whose context has ended.
-func ended(ctx context.Context) error {
+// watchCanceledError returns the error for a watch whose context has ended.
+func watchCanceledError(ctx context.Context) error {
 	var why *secret.Error
 	if errors.As(context.Cause(ctx), &why) {
 		return why
@@ -139,39 +139,39 @@ func ended(ctx context.Context) error {
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "the watch was given up", Cause: ctx.Err()}
 }
 
-// watchable authorises a watch. by is "" for a denial. sees reports whether the watch may show the
+// authorizeWatch authorises a watch. by is "" for a denial. sees reports whether the watch may show the
 // changes of a path. may is quick, and false only if sees is.
-func (p *published) watchable(caller secret.Caller, q WatchQuery) (by string, may, sees func(secret.Path) bool) {
+func (p *readState) authorizeWatch(caller secret.Caller, q WatchQuery) (by string, may, sees func(secret.Path) bool) {
 	all := func(secret.Path) bool { return true }
 	if q.Path != "" {
-		return p.policies.Decide(caller, secret.Read, decidable(q.Path)).By, all, all
+		return p.policies.Decide(caller, secret.Read, pathForAuthorization(q.Path)).GrantedBy, all, all
 	}
 	policies := p.policies // a watch that waits must not keep p in memory
 	reads := func(path secret.Path) bool { return policies.Decide(caller, secret.Read, path).Allowed }
 	if d := policies.Decide(caller, secret.List, secret.SystemSecrets); d.Allowed {
-		return d.By, all, reads
+		return d.GrantedBy, all, reads
 	}
-	listed := policies.Listed(caller)
+	listed := policies.ListableRanges(caller)
 	if len(listed) == 0 {
 		return "", nil, nil
 	}
-	return byPolicies, listed.Has, func(path secret.Path) bool {
+	return grantedByPolicies, listed.Has, func(path secret.Path) bool {
 		return listed.Has(path) && policies.Decide(caller, secret.List, path).Allowed && reads(path)
 	}
 }
 
-// resumable checks the query. It is called after the caller is known to be allowed.
-func (s *Store) resumable(p *published, q WatchQuery, cursor uint64) error {
-	switch _, incarnation := s.cluster(p); {
+// validateWatch checks the query. It is called after the caller is known to be allowed.
+func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
+	switch _, incarnation := s.clusterIdentity(p); {
 	case q.Path != "" && q.Prefix != "":
 		return secret.Invalid("prefix", "give a path or a prefix, not both")
 	case q.Incarnation != 0 && q.Incarnation != incarnation:
-		return &secret.Error{Code: secret.CodeForgotten, Reason: "other_incarnation",
+		return &secret.Error{Code: secret.CodeCompacted, Reason: "other_incarnation",
 			Message: "the cluster was recovered since that index, and may have lost changes; list or read anew, then watch from the index of that answer"}
 	case cursor > p.view.Index():
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "after", Reason: "foreign_index", Message: "this cluster has not come to that index yet; take one from its own answers"}
-	case cursor != 0 && cursor < p.feed.floor:
-		return &secret.Error{Code: secret.CodeForgotten,
+	case cursor != 0 && cursor < p.feed.compactedIndex:
+		return &secret.Error{Code: secret.CodeCompacted,
 			Message: "this peer does not keep the changes since that index any more; list or read anew, then watch from the index of that answer"}
 	}
 	var err error
@@ -183,15 +183,15 @@ func (s *Store) resumable(p *published, q WatchQuery, cursor uint64) error {
 	return err
 }
 
-// batch returns the changes in sc after an index that sees reports. It decides on many changes in
+// collectBatch returns the changes in sc after an index that sees reports. It decides on many changes in
 // steps, which take turns. If that takes too long, the batch ends where it has come to.
-func (s *Store) batch(ctx context.Context, r Request, p *published, sc scope, after uint64, sees func(secret.Path) bool) (Batch, error) {
-	ctx, cancel := s.bounded(ctx)
+func (s *Store) collectBatch(ctx context.Context, r Request, p *readState, sc watchScope, after uint64, sees func(secret.Path) bool) (WatchBatch, error) {
+	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
-	b, size, rest := Batch{Index: p.view.Index()}, 0, p.feed.after(after)
+	b, size, rest := WatchBatch{Index: p.view.Index()}, 0, p.feed.eventsAfter(after)
 	look := func() (more bool) {
-		for _, e := range rest[:min(len(rest), lookEvents)] {
-			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index && (n >= batchEvents || size >= batchBytes) {
+		for _, e := range rest[:min(len(rest), eventsPerStep)] {
+			if n := len(b.Events); n > 0 && e.Index > b.Events[n-1].Index && (n >= maxBatchEvents || size >= maxBatchBytes) {
 				return false
 			}
 			if sc.covers(e.Path) && sees(e.Path) {
@@ -203,11 +203,11 @@ func (s *Store) batch(ctx context.Context, r Request, p *published, sc scope, af
 		return len(rest) > 0
 	}
 	if look() {
-		if err := s.cfg.Turns.Work(ctx, r.Caller.ID, look); err != nil && rest[0].Index == after+1 {
-			return Batch{}, err // not even one entry
+		if err := s.cfg.Scheduler.RunInSlices(ctx, r.Caller.ID, look); err != nil && rest[0].Index == after+1 {
+			return WatchBatch{}, err // not even one entry
 		}
 		if s.Sealed() {
-			return Batch{}, errSealed()
+			return WatchBatch{}, sealedError()
 		}
 	}
 	if len(rest) > 0 { // its entry is left to the next batch
@@ -217,53 +217,53 @@ func (s *Store) batch(ctx context.Context, r Request, p *published, sc scope, af
 	return b, nil
 }
 
-// recordBatch records a batch. For an empty one, it records "no events" once. It repeats that
-// record after watchedAgain, or when the policies have changed.
-func (s *Store) recordBatch(r Request, sc scope, by string, b Batch, p *published) error {
-	detail, empty := "no events", watch{r.Caller.ID, sc, p.view.PolicyRevision()}
+// auditBatch records a batch. For an empty one, it records "no events" once. It repeats that
+// record after idleWatchAuditInterval, or when the policies have changed.
+func (s *Store) auditBatch(r Request, sc watchScope, by string, b WatchBatch, p *readState) error {
+	detail, empty := "no events", idleWatchKey{r.Caller.ID, sc, p.view.PolicyRevision()}
 	if n := len(b.Events); n > 0 {
 		detail = fmt.Sprintf("%d events of indexes %d to %d", n, b.Events[0].Index, b.Events[n-1].Index)
-	} else if s.watched.recently(empty, s.cfg.Now()) {
+	} else if s.idleWatches.wasAuditedRecently(empty, s.cfg.Now()) {
 		return nil
 	}
-	err := s.record(r, audit.Record{Op: "secret.watch", Phase: audit.PhaseDecision, Path: sc.text, Decision: audit.Allow,
-		By: by, Index: p.view.Index(), Detail: detail}, false)
+	err := s.writeAudit(r, audit.Record{Op: "secret.watch", Phase: audit.PhaseDecision, Path: sc.text, Decision: audit.DecisionAllow,
+		GrantedBy: by, Index: p.view.Index(), Detail: detail}, false)
 	if err == nil && len(b.Events) == 0 {
-		s.watched.note(empty, s.cfg.Now())
+		s.idleWatches.markAudited(empty, s.cfg.Now())
 	}
 	return err
 }
 
 const (
-	watchedAgain = time.Hour
-	maxWatched   = 4096
+	idleWatchAuditInterval = time.Hour
+	maxIdleWatches         = 4096
 )
 
-// watched remembers which watches without events are recorded. Forgotten ones are recorded
+// idleWatchCache remembers which watches without events are recorded. Forgotten ones are recorded
 // again.
-type watched struct {
-	mu    sync.Mutex // guards since
-	since map[watch]time.Time
+type idleWatchCache struct {
+	mu        sync.Mutex // guards since
+	auditedAt map[idleWatchKey]time.Time
 }
 
-type watch struct {
+type idleWatchKey struct {
 	caller string
-	scope
+	watchScope
 	policyRevision uint64
 }
 
-func (k *watched) recently(w watch, now time.Time) bool {
+func (k *idleWatchCache) wasAuditedRecently(w idleWatchKey, now time.Time) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	since, ok := k.since[w]
-	return ok && now.Sub(since) < watchedAgain
+	since, ok := k.auditedAt[w]
+	return ok && now.Sub(since) < idleWatchAuditInterval
 }
 
-func (k *watched) note(w watch, now time.Time) {
+func (k *idleWatchCache) markAudited(w idleWatchKey, now time.Time) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.since == nil || len(k.since) >= maxWatched {
-		k.since = map[watch]time.Time{}
+	if k.auditedAt == nil || len(k.auditedAt) >= maxIdleWatches {
+		k.auditedAt = map[idleWatchKey]time.Time{}
 	}
-	k.since[w] = now
+	k.auditedAt[w] = now
 }

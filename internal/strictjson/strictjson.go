@@ -21,9 +21,9 @@ const (
 	// maxElements is the largest number of elements of a list or an object. No route needs more, and
 	// a few bytes of JSON can become a large object.
 	maxElements = secret.MaxKeys
-	// maxAll is the largest number of elements of all lists and objects together. It bounds the time
+	// maxTotalElements is the largest number of elements of all lists and objects together. It bounds the time
 	// that a caller without rights can take: a transaction alone could have 65,536 keys.
-	maxAll = 8 * maxElements
+	maxTotalElements = 8 * maxElements
 )
 
 // Decode reads one JSON object into v. Names of fields are matched without regard to case. It refuses:
@@ -35,10 +35,10 @@ const (
 //
 // Its errors have secret.CodeInvalid, and never repeat the body.
 func Decode(body []byte, v any, nullable ...string) error {
-	if err := weigh(body); err != nil {
+	if err := checkLimits(body); err != nil {
 		return err
 	}
-	if err := scan(body, nullable); err != nil {
+	if err := checkStructure(body, nullable); err != nil {
 		return err
 	}
 	decoder := json.NewDecoder(bytes.NewReader(body))
@@ -55,9 +55,9 @@ func Decode(body []byte, v any, nullable ...string) error {
 	return secret.Invalid("request body", "it does not have the form that this route expects")
 }
 
-// fold maps all names that encoding/json takes for the same field to one name. These are the
+// foldName maps all names that encoding/json takes for the same field to one name. These are the
 // names that are equal under Unicode's simple folding, such as "ſ" and "s".
-func fold(name string) string {
+func foldName(name string) string {
 	return strings.Map(func(r rune) rune {
 		for {
 			next := unicode.SimpleFold(r)
@@ -69,24 +69,24 @@ func fold(name string) string {
 	}, name)
 }
 
-// ofSecrets is the field with the values of a secret. The type secret.Values checks them, because
+// valuesField is the field with the values of a secret. The type secret.Values checks them, because
 // their keys are the caller's and not names of fields.
-var ofSecrets = fold("values")
+var valuesField = foldName("values")
 
-// ofCustom is the field with custom metadata. Its keys are the caller's too, and null removes one.
-var ofCustom = fold("custom")
+// customField is the field with custom metadata. Its keys are the caller's too, and null removes one.
+var customField = foldName("custom")
 
-// skipped reads any JSON, and keeps only whether it is null.
-type skipped struct{ isNull bool }
+// skippedValue reads any JSON, and keeps only whether it is null.
+type skippedValue struct{ isNull bool }
 
-func (s *skipped) UnmarshalJSON(text []byte) error {
+func (s *skippedValue) UnmarshalJSON(text []byte) error {
 	s.isNull = string(text) == "null"
 	return nil
 }
 
-// weigh checks how much a body holds, before anything is allocated for it. It reads no further
+// checkLimits checks how much a body holds, before anything is allocated for it. It reads no further
 // than the top object, and leaves invalid JSON to scan.
-func weigh(body []byte) error {
+func checkLimits(body []byte) error {
 	var elements [maxDepth + secret.MaxValueDepth]int // of the open lists and objects
 	depth, all := 0, 0
 	for i := 0; i < len(body); i++ {
@@ -112,7 +112,7 @@ func weigh(body []byte) error {
 				return nil
 			}
 			elements[depth-1]++
-			if all++; elements[depth-1] > maxElements || all >= maxAll {
+			if all++; elements[depth-1] > maxElements || all >= maxTotalElements {
 				return secret.Invalid("request body", "it has too many elements: a list or an object has at most 1024, and all together 8192")
 			}
 		}
@@ -120,11 +120,11 @@ func weigh(body []byte) error {
 	return nil
 }
 
-// scan checks the structure of a body that weigh has accepted, and refuses a key that an object has
+// checkStructure checks the structure of a body that weigh has accepted, and refuses a key that an object has
 // twice, and nulls. Like encoding/json, it ignores the case of the names of fields. It skips the values
 // of secrets.
-func scan(body []byte, nullable []string) error {
-	if !secret.Faithful(body) {
+func checkStructure(body []byte, nullable []string) error {
+	if !secret.IsLosslessJSON(body) {
 		return secret.Invalid("request body", "it is not valid UTF-8")
 	}
 	decoder := json.NewDecoder(bytes.NewReader(body))
@@ -155,14 +155,14 @@ func scan(body []byte, nullable []string) error {
 		if n := len(stack); n > 0 && stack[n-1].isKey {
 			if key, ok := token.(string); ok {
 				if !stack[n-1].isMap {
-					key = fold(key)
+					key = foldName(key)
 				}
 				if stack[n-1].keys[key] {
 					return secret.Invalid("request body", "it has a key twice")
 				}
 				stack[n-1].keys[key], stack[n-1].last = true, key
-				if stack[n-1].isKey = key == ofSecrets && !stack[n-1].isMap; stack[n-1].isKey {
-					var values skipped
+				if stack[n-1].isKey = key == valuesField && !stack[n-1].isMap; stack[n-1].isKey {
+					var values skippedValue
 					if err := decoder.Decode(&values); err != nil {
 						return errNotJSON()
 					}
@@ -183,7 +183,7 @@ func scan(body []byte, nullable []string) error {
 				return secret.Invalid("request body", "it is nested too deeply")
 			}
 			if token == json.Delim('{') {
-				isMap := len(stack) == 1 && stack[0].last == ofCustom
+				isMap := len(stack) == 1 && stack[0].last == customField
 				stack = append(stack, level{keys: map[string]bool{}, isKey: true, isMap: isMap})
 			} else {
 				stack = append(stack, level{})

@@ -32,9 +32,9 @@ type ClientOptions struct {
 	TrustDomains []spiffeid.TrustDomain
 	// Source is the identity of this process.
 	Source *identity.Source
-	// Roster returns the members of the cluster, for the Keeper. If it is nil, the Keeper gives
+	// Members returns the members of the cluster, for the Keeper. If it is nil, the Keeper gives
 	// the shares that this client places to this identity only.
-	Roster func() Roster
+	Members func() MemberList
 }
 
 // Client reaches one Keeper. It implements seal.Keeper.
@@ -43,11 +43,11 @@ type ClientOptions struct {
 // fail if their deadline is too near. Without that, a script that checks the Keepers in a loop
 // would make them refuse this peer. The peer would report them as unreachable, and not refill them.
 type Client struct {
-	name   string
-	base   string
-	http   *http.Client
-	roster func() Roster
-	lines  map[string]*rate.Limiter // one for each route
+	name     string
+	baseURL  string
+	http     *http.Client
+	roster   func() MemberList
+	limiters map[string]*rate.Limiter // one for each route
 }
 
 var _ seal.Keeper = (*Client)(nil)
@@ -55,8 +55,8 @@ var _ seal.Keeper = (*Client)(nil)
 // Bounds of the answers that the client reads. A status is longer, because it lists the clients of
 // the Keeper, and a roster for each share.
 const (
-	maxAnswer       = 4 << 10
-	maxStatusAnswer = 128 << 10
+	maxResponseBytes       = 4 << 10
+	maxStatusResponseBytes = 128 << 10
 )
 
 // connectionsPerClient bounds the requests that a client has in flight.
@@ -76,38 +76,38 @@ func NewClient(o ClientOptions) (*Client, error) {
 	}
 	domains := slices.Clone(o.TrustDomains)
 	authorize := func(id spiffeid.ID) error {
-		if !member(domains, id) || id.Path() != "/spike/keeper/"+o.Name {
+		if !isInTrustDomains(domains, id) || id.Path() != "/spike/keeper/"+o.Name {
 			return fmt.Errorf("it is not the Keeper %q", o.Name)
 		}
 		return nil
 	}
 	transport := &http.Transport{
-		TLSClientConfig:     identity.TLS13(o.Source.Client(authorize, "http/1.1")),
+		TLSClientConfig:     identity.RequireTLS13(o.Source.Client(authorize, "http/1.1")),
 		DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
 		TLSHandshakeTimeout: 5 * time.Second,
 		IdleConnTimeout:     30 * time.Second, // short, so that connections soon use a rotated SVID
 		MaxConnsPerHost:     connectionsPerClient,
 		DisableCompression:  true,
 	}
-	roster := func() Roster {
-		if o.Roster != nil {
-			if r := o.Roster(); r.valid() {
+	roster := func() MemberList {
+		if o.Members != nil {
+			if r := o.Members(); r.isValid() {
 				return r
 			}
 		}
-		return Roster{}
+		return MemberList{}
 	}
-	return &Client{name: o.Name, base: "https://" + u.Host, roster: roster, lines: newLines(clientLimit), http: &http.Client{
+	return &Client{name: o.Name, baseURL: "https://" + u.Host, roster: roster, limiters: newRouteLimiters(clientLimit), http: &http.Client{
 		Transport:     transport,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}, nil
 }
 
-// newLines returns a limiter for each route, because a Keeper counts each route by itself.
-func newLines(limit pace) map[string]*rate.Limiter {
-	lines := make(map[string]*rate.Limiter, len(operations))
-	for route := range operations {
-		lines[route] = limit.limiter()
+// newRouteLimiters returns a limiter for each route, because a Keeper counts each route by itself.
+func newRouteLimiters(limit rateLimit) map[string]*rate.Limiter {
+	lines := make(map[string]*rate.Limiter, len(operationNames))
+	for route := range operationNames {
+		lines[route] = limit.newLimiter()
 	}
 	return lines
 }
@@ -119,15 +119,15 @@ func (c *Client) Name() string { return c.name }
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
 // Place implements seal.Keeper.
-func (c *Client) Place(ctx context.Context, slot seal.Slot, share []byte) error {
-	body := placeRequest(slot, share, c.roster())
+func (c *Client) Place(ctx context.Context, slot seal.ShareRef, share []byte) error {
+	body := encodePlaceRequest(slot, share, c.roster())
 	defer locked.Wipe(body)
 	return c.post(ctx, routePlace, body, nil)
 }
 
 // Fetch implements seal.Keeper. The caller must wipe the share.
-func (c *Client) Fetch(ctx context.Context, slot seal.Slot) ([]byte, error) {
-	body, err := json.Marshal(wireSlot(slot))
+func (c *Client) Fetch(ctx context.Context, slot seal.ShareRef) ([]byte, error) {
+	body, err := json.Marshal(shareRefToJSON(slot))
 	if err != nil {
 		return nil, fmt.Errorf("keeper: %w", err)
 	}
@@ -145,39 +145,39 @@ func (c *Client) Fetch(ctx context.Context, slot seal.Slot) ([]byte, error) {
 	return out.Share, nil
 }
 
-// Settle implements seal.Keeper.
-func (c *Client) Settle(ctx context.Context, cluster seal.ClusterRef, set [16]byte, asOf uint64) error {
-	w := wireSlot(seal.Slot{Cluster: cluster, Set: set})
+// Activate implements seal.Keeper.
+func (c *Client) Activate(ctx context.Context, cluster seal.ClusterRef, set [16]byte, asOf uint64) error {
+	w := shareRefToJSON(seal.ShareRef{Cluster: cluster, Set: set})
 	w.AsOf = asOf
 	members := c.roster()
 	w.Members = &members
-	return c.post(ctx, routeSettle, mustJSON(w), nil)
+	return c.post(ctx, routeActivate, mustJSON(w), nil)
 }
 
-// Holds implements seal.Keeper.
-func (c *Client) Holds(ctx context.Context) ([]seal.Slot, error) {
+// ListShares implements seal.Keeper.
+func (c *Client) ListShares(ctx context.Context) ([]seal.ShareRef, error) {
 	var out struct {
-		Slots []slotWire `json:"slots"`
+		Slots []shareRefJSON `json:"slots"`
 	}
-	if err := c.post(ctx, routeHolds, []byte("{}"), &out); err != nil {
+	if err := c.post(ctx, routeListShares, []byte("{}"), &out); err != nil {
 		return nil, err
 	}
-	held, err := heldSlots(out.Slots)
+	held, err := heldSharesFromJSON(out.Slots)
 	if err != nil {
 		return nil, fmt.Errorf("keeper: %s lists an impossible slot", c.name)
 	}
-	slots := make([]seal.Slot, len(held))
+	slots := make([]seal.ShareRef, len(held))
 	for i, h := range held {
-		slots[i] = h.Slot
+		slots[i] = h.ShareRef
 	}
 	return slots, nil
 }
 
 // Prove implements seal.Keeper.
-func (c *Client) Prove(ctx context.Context, slot seal.Slot, nonce [32]byte) (proof [32]byte, err error) {
-	w := wireSlot(slot)
+func (c *Client) Prove(ctx context.Context, slot seal.ShareRef, nonce [32]byte) (proof [32]byte, err error) {
+	w := shareRefToJSON(slot)
 	w.Nonce = nonce[:]
-	err = c.ask(ctx, routeProve, mustJSON(w), func(answer []byte) error {
+	err = c.doWithRetry(ctx, routeProve, mustJSON(w), func(answer []byte) error {
 		proof, err = parseProof(answer)
 		return err
 	})
@@ -186,16 +186,16 @@ func (c *Client) Prove(ctx context.Context, slot seal.Slot, nonce [32]byte) (pro
 
 // Status asks the Keeper for its status.
 func (c *Client) Status(ctx context.Context) (s Status, err error) {
-	err = c.ask(ctx, routeStatus, []byte("{}"), func(answer []byte) error {
+	err = c.doWithRetry(ctx, routeStatus, []byte("{}"), func(answer []byte) error {
 		s, err = parseStatus(answer)
 		return err
 	})
 	return s, err
 }
 
-// Clock returns the time at the Keeper. It is exact to a second.
-func (c *Client) Clock(ctx context.Context) (time.Time, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodHead, c.base, nil)
+// ServerTime returns the time at the Keeper. It is exact to a second.
+func (c *Client) ServerTime(ctx context.Context) (time.Time, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodHead, c.baseURL, nil)
 	if err != nil {
 		return time.Time{}, fmt.Errorf("keeper: %w", err)
 	}
@@ -210,42 +210,42 @@ func (c *Client) Clock(ctx context.Context) (time.Time, error) {
 
 // post sends one request and decodes the answer into out, unless out is nil.
 func (c *Client) post(ctx context.Context, route string, body []byte, out any) error {
-	return c.ask(ctx, route, body, func(answer []byte) error {
+	return c.doWithRetry(ctx, route, body, func(answer []byte) error {
 		var err error
 		if out != nil {
 			erase.Do(func() { err = json.Unmarshal(answer, out) })
 		}
 		if err != nil {
-			return errBadAnswer
+			return errBadResponse
 		}
 		return nil
 	})
 }
 
-var errLine = errors.New("keeper: too many requests of this peer are waiting for the Keeper; ask again in a moment")
+var errClientQueueFull = errors.New("keeper: too many requests of this peer are waiting for the Keeper; ask again in a moment")
 
-// wait returns when the next request may be sent to route. It returns errLine at once if the
+// waitForRateLimit returns when the next request may be sent to route. It returns errClientQueueFull at once if the
 // line is too long for the deadline of ctx.
-func (c *Client) wait(ctx context.Context, route string) error {
-	switch err := c.lines[route].Wait(ctx); {
+func (c *Client) waitForRateLimit(ctx context.Context, route string) error {
+	switch err := c.limiters[route].Wait(ctx); {
 	case err == nil:
 		return nil
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("keeper: %s: %w", c.name, err)
 	default:
-		return errLine
+		return errClientQueueFull
 	}
 }
 
-// ask sends a request, passes the answer to take, and then wipes the answer.
+// doWithRetry sends a request, passes the answer to take, and then wipes the answer.
 //
 // A connection outlives the SVIDs with which it was made, and both sides have usually renewed
 // theirs by then. So ask repeats a request that met an ended SVID. Each connection can cause
 // that once.
-func (c *Client) ask(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
+func (c *Client) doWithRetry(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
 	for try := 0; ; try++ {
-		err := c.attempt(ctx, route, body, take)
-		if !errors.Is(err, identity.ErrExpired) && !errors.Is(err, errOwnSVIDEnded) {
+		err := c.doOnce(ctx, route, body, take)
+		if !errors.Is(err, identity.ErrExpired) && !errors.Is(err, errOwnSVIDExpired) {
 			return err
 		}
 		c.http.CloseIdleConnections()
@@ -255,11 +255,11 @@ func (c *Client) ask(ctx context.Context, route string, body []byte, take func(a
 	}
 }
 
-func (c *Client) attempt(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
-	if err := c.wait(ctx, route); err != nil {
+func (c *Client) doOnce(ctx context.Context, route string, body []byte, take func(answer []byte) error) error {
+	if err := c.waitForRateLimit(ctx, route); err != nil {
 		return err
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.base+route, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.baseURL+route, bytes.NewReader(body))
 	if err != nil {
 		return fmt.Errorf("keeper: %w", err)
 	}
@@ -276,11 +276,11 @@ func (c *Client) attempt(ctx context.Context, route string, body []byte, take fu
 	if _, err := identity.PeerID(*resp.TLS); err != nil {
 		return fmt.Errorf("keeper: %s: %w", c.name, err)
 	}
-	most := maxAnswer
+	most := maxResponseBytes
 	if route == routeStatus {
-		most = maxStatusAnswer
+		most = maxStatusResponseBytes
 	}
-	answer, err := readAll(resp.Body, most)
+	answer, err := readLimited(resp.Body, most)
 	defer locked.Wipe(answer)
 	if err != nil {
 		return fmt.Errorf("keeper: %s: reading the answer: %w", c.name, err)
@@ -291,7 +291,7 @@ func (c *Client) attempt(ctx context.Context, route string, body []byte, take fu
 		}
 		// A status other than 200 is an error, with or without this text.
 		_ = json.Unmarshal(answer, &e)
-		return fromCode(resp.StatusCode, e.Err)
+		return errorFromCode(resp.StatusCode, e.Err)
 	}
 	if err := take(answer); err != nil {
 		return fmt.Errorf("%w (%s)", err, c.name)

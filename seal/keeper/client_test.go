@@ -27,7 +27,7 @@ type canned struct {
 func (c *canned) RoundTrip(*http.Request) (*http.Response, error) { return &c.answer, nil }
 func (c *canned) Close() error                                    { c.closed = true; return nil }
 func (c *canned) client() *Client {
-	return &Client{base: "https://k", lines: newLines(clientLimit), http: &http.Client{Transport: c}}
+	return &Client{baseURL: "https://k", limiters: newRouteLimiters(clientLimit), http: &http.Client{Transport: c}}
 }
 
 func answering(body string) *canned {
@@ -38,30 +38,30 @@ func answering(body string) *canned {
 
 // Unlimited makes c send every request at once, as a hostile peer would.
 func Unlimited(c *Client) *Client {
-	c.lines = newLines(pace{1, rate.Inf})
+	c.limiters = newRouteLimiters(rateLimit{1, rate.Inf})
 	return c
 }
 
 // A call that cannot get its turn in time sends nothing. Calls to other routes do not wait for it.
-func TestCallsWaitInLinesByRoute(t *testing.T) {
+func TestCallsAreRateLimitedByRoute(t *testing.T) {
 	t.Parallel()
 	k := answering("{}")
 	c := k.client()
-	c.lines = newLines(pace{1, rate.Every(24 * time.Hour)})
+	c.limiters = newRouteLimiters(rateLimit{1, rate.Every(24 * time.Hour)})
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
-	if _, err := c.Holds(ctx); err != nil {
+	if _, err := c.ListShares(ctx); err != nil {
 		t.Fatal(err)
 	}
 	k.Reader, k.closed = strings.NewReader("{}"), false
-	if _, err := c.Holds(ctx); !errors.Is(err, errLine) || k.closed {
+	if _, err := c.ListShares(ctx); !errors.Is(err, errClientQueueFull) || k.closed {
 		t.Errorf("beyond the limit: %v, sent %t", err, k.closed)
 	}
 	if _, err := c.Status(ctx); err != nil {
 		t.Errorf("another route: %v", err)
 	}
 	cancel()
-	if _, err := c.Holds(ctx); !errors.Is(err, context.Canceled) {
+	if _, err := c.ListShares(ctx); !errors.Is(err, context.Canceled) {
 		t.Errorf("after the caller has left: %v", err)
 	}
 }
@@ -69,7 +69,7 @@ func TestCallsWaitInLinesByRoute(t *testing.T) {
 func TestAnswersAtTheirLimits(t *testing.T) {
 	t.Parallel()
 	for limit, ask := range map[int]func(*Client) error{
-		4 << 10:   func(c *Client) error { _, err := c.Holds(t.Context()); return err },
+		4 << 10:   func(c *Client) error { _, err := c.ListShares(t.Context()); return err },
 		128 << 10: func(c *Client) error { _, err := c.Status(t.Context()); return err },
 	} {
 		full := "{}" + strings.Repeat(" ", limit-2)
@@ -83,12 +83,12 @@ func TestAnswersAtTheirLimits(t *testing.T) {
 }
 
 func TestClientTakesNoShareFromAFaultyAnswer(t *testing.T) {
-	good := string(fetchAnswer(nil, canary))
+	good := string(appendFetchResponse(nil, canary))
 	expired, broken, refusing := answering(good), answering(good), answering(`{"err":"access_unauthorized"}`)
 	expired.answer.TLS.PeerCertificates[0].NotAfter = time.Unix(1, 0)
 	broken.Reader = io.MultiReader(broken.Reader, iotest.ErrReader(errors.New("reset")))
 	refusing.answer.StatusCode = 403
-	watch := locked.NewWatch(canary[:31])
+	watch := locked.NewWipeCounter(canary[:31])
 	defer watch.Stop()
 	for _, c := range []struct {
 		keeper *canned
@@ -98,8 +98,8 @@ func TestClientTakesNoShareFromAFaultyAnswer(t *testing.T) {
 		{expired, identity.ErrExpired.Error(), 0},
 		{broken, "reset", 0},
 		{refusing, "check its trust domains", 0},
-		{answering(string(fetchAnswer(nil, canary[:31]))), "not a share", 1},
-		{answering(strings.Replace(good, "}", `,"share":1}`, 1)), errBadAnswer.Error(), 1},
+		{answering(string(appendFetchResponse(nil, canary[:31]))), "not a share", 1},
+		{answering(strings.Replace(good, "}", `,"share":1}`, 1)), errBadResponse.Error(), 1},
 	} {
 		share, err := c.keeper.client().Fetch(t.Context(), someSlot)
 		if wiped := watch.Wiped(); share != nil || !strings.Contains(fmt.Sprint(err), c.why) || wiped != c.wiped {

@@ -115,7 +115,7 @@ func App(stderr io.Writer) *cli.App {
 func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	log, err := logs.New(stderr, c.LogLevel)
 	if err != nil {
-		return settings.Wrong("log-level", "SPIKE_SYSTEM_LOG_LEVEL", c.LogLevel, "info", err)
+		return settings.InvalidFlag("log-level", "SPIKE_SYSTEM_LOG_LEVEL", c.LogLevel, "info", err)
 	}
 	o, err := c.serverOptions()
 	if err != nil {
@@ -125,16 +125,16 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	if err := seal.ProtectProcess(); err != nil {
 		log.Warn("shares in memory are less protected than they could be", "error", err)
 	}
-	source, err := identity.Open(ctx, identity.Options{Socket: c.Socket, Timeout: c.SourceTimeout, Logger: log, Own: c.own})
+	source, err := identity.Open(ctx, identity.Options{Socket: c.Socket, Timeout: c.SourceTimeout, Logger: log, IsOwnID: c.isOwnID})
 	switch {
 	case err != nil && ctx.Err() != nil:
 		log.Info("stopped as asked, before the Keeper had an identity")
 		return nil
 	case err != nil:
-		return fmt.Errorf("this Keeper must be %s: %w", path.Join(base, cmp.Or(c.ID, "<name>")), err)
+		return fmt.Errorf("this Keeper must be %s: %w", path.Join(spiffePathPrefix, cmp.Or(c.ID, "<name>")), err)
 	}
 	defer source.Close()
-	if source.Development() && !c.Development {
+	if source.IsDevelopment() && !c.Development {
 		log.Warn("ALARM: this Keeper has its identity from the authority of a development cluster, which gives every program the identity that it asks for: use SPIRE, or start development clusters with --development")
 	}
 	l, err := net.Listen("tcp", c.Listen)
@@ -144,18 +144,18 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	server := NewServer(o)
 	ready := func() error { return source.Check(time.Now()) }
 	if c.MetricsListen != "" {
-		port, err := metrics.Listen(c.MetricsListen, metrics.Config{Live: alive, Ready: ready, Logger: log, Collect: collector{server, source, !c.Development}.collect})
+		port, err := metrics.Listen(c.MetricsListen, metrics.Config{Live: checkAlive, Ready: ready, Logger: log, Collect: collector{server, source, !c.Development}.collect})
 		if err != nil {
 			return errors.Join(err, l.Close())
 		}
 		defer port.Close()
 		go port.Serve()
 	}
-	go systemd.Attend(ctx, alive, func() string {
+	go systemd.RunNotifier(ctx, checkAlive, func() string {
 		if err := ready(); err != nil {
 			return err.Error()
 		}
-		return fmt.Sprintf("shares held: %d", len(server.Holds()))
+		return fmt.Sprintf("shares held: %d", len(server.HeldShares()))
 	})
 	log.Info("keeper ready", "address", l.Addr().String(), "spiffe_id", source.ID().String())
 	if err := server.Serve(ctx, l, source); err != nil {
@@ -166,14 +166,14 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 }
 
 func (c Config) serverOptions() (o ServerOptions, err error) {
-	if o.Trust.Nexus, err = domains("trust-root", "SPIKE_TRUST_ROOT_NEXUS", c.TrustDomains); err != nil {
+	if o.Trust.Nexus, err = parseTrustDomains("trust-root", "SPIKE_TRUST_ROOT_NEXUS", c.TrustDomains); err != nil {
 		return o, err
 	}
-	if o.Trust.Bootstrap, err = domains("trust-root-bootstrap", "SPIKE_TRUST_ROOT_BOOTSTRAP", c.BootstrapTrustDomains); err != nil {
+	if o.Trust.Bootstrap, err = parseTrustDomains("trust-root-bootstrap", "SPIKE_TRUST_ROOT_BOOTSTRAP", c.BootstrapTrustDomains); err != nil {
 		return o, err
 	}
 	if len(o.Trust.Nexus) == 0 {
-		return o, settings.Wrong("trust-root", "SPIKE_TRUST_ROOT_NEXUS", "", exampleDomain, errors.New("a Keeper serves the peers of a trust domain"))
+		return o, settings.InvalidFlag("trust-root", "SPIKE_TRUST_ROOT_NEXUS", "", exampleDomain, errors.New("a Keeper serves the peers of a trust domain"))
 	}
 	if len(o.Trust.Bootstrap) == 0 {
 		o.Trust.Bootstrap = o.Trust.Nexus
@@ -181,7 +181,7 @@ func (c Config) serverOptions() (o ServerOptions, err error) {
 	if c.ClusterID != "" {
 		id, err := hex.DecodeString(strings.ReplaceAll(c.ClusterID, "-", ""))
 		if err != nil || len(id) != 16 {
-			return o, settings.Wrong("cluster-id", "SPIKE_KEEPER_CLUSTER_ID", c.ClusterID, "5f0c8d1e2b3a49768897a6b5c4d3e2f1", errors.New("it is not 32 hexadecimal digits, as 'spikectl status' shows them"))
+			return o, settings.InvalidFlag("cluster-id", "SPIKE_KEEPER_CLUSTER_ID", c.ClusterID, "5f0c8d1e2b3a49768897a6b5c4d3e2f1", errors.New("it is not 32 hexadecimal digits, as 'spikectl status' shows them"))
 		}
 		o.ClusterID = [16]byte(id)
 	}
@@ -189,19 +189,19 @@ func (c Config) serverOptions() (o ServerOptions, err error) {
 	return o, nil
 }
 
-// base begins the path of every Keeper's SPIFFE id.
-const base = "/spike/keeper"
+// spiffePathPrefix begins the path of every Keeper's SPIFFE id.
+const spiffePathPrefix = "/spike/keeper"
 
-// own reports whether id is a Keeper's, and that of the configured one.
-func (c Config) own(id spiffeid.ID) bool {
-	name, ok := strings.CutPrefix(id.Path(), base+"/")
-	return (ok || id.Path() == base) && !strings.Contains(name, "/") && (c.ID == "" || name == c.ID)
+// isOwnID reports whether id is a Keeper's, and that of the configured one.
+func (c Config) isOwnID(id spiffeid.ID) bool {
+	name, ok := strings.CutPrefix(id.Path(), spiffePathPrefix+"/")
+	return (ok || id.Path() == spiffePathPrefix) && !strings.Contains(name, "/") && (c.ID == "" || name == c.ID)
 }
 
 const exampleDomain = "spike.ist"
 
-// domains returns the trust domains in the value of a setting.
-func domains(flag, env string, names []string) ([]spiffeid.TrustDomain, error) {
+// parseTrustDomains returns the trust domains in the value of a setting.
+func parseTrustDomains(flag, env string, names []string) ([]spiffeid.TrustDomain, error) {
 	var out []spiffeid.TrustDomain
 	for _, list := range names {
 		for name := range strings.SplitSeq(list, ",") {
@@ -210,7 +210,7 @@ func domains(flag, env string, names []string) ([]spiffeid.TrustDomain, error) {
 			}
 			td, err := spiffeid.TrustDomainFromString(name)
 			if err != nil {
-				return nil, settings.Wrong(flag, env, name, exampleDomain, err)
+				return nil, settings.InvalidFlag(flag, env, name, exampleDomain, err)
 			}
 			out = append(out, td)
 		}

@@ -88,7 +88,7 @@ func TestProgram(t *testing.T) {
 	}
 }
 
-func TestProgramSaysWhatIsWrong(t *testing.T) {
+func TestProgramReportsInvalidSettings(t *testing.T) {
 	a := authority(t, "spike.ist")
 	socket := func(path string) string {
 		s, err := a.Add(path)

@@ -47,13 +47,13 @@ func TestClientOfALyingKeeper(t *testing.T) {
 		go server.Serve(l)
 		t.Cleanup(func() { server.Close() })
 		c := client(t, &running{url: "https://" + l.Addr().String()}, "k", issued(t, a, "/spike/nexus/n", time.Hour))
-		if _, err := c.Clock(t.Context()); err != nil {
+		if _, err := c.ServerTime(t.Context()); err != nil {
 			t.Fatalf("%s: the Keeper is not reached: %v", name, err)
 		}
 		errs := map[string]error{}
 		_, errs["Fetch"] = c.Fetch(t.Context(), slot(1, 1, 1, 1))
 		_, errs["Prove"] = c.Prove(t.Context(), slot(1, 1, 1, 1), [32]byte{1})
-		_, errs["Holds"] = c.Holds(t.Context())
+		_, errs["Holds"] = c.ListShares(t.Context())
 		for call, err := range errs {
 			if err == nil || strings.Contains(err.Error(), "CANARY") {
 				t.Errorf("%s, %s: %v", name, call, err)
@@ -66,7 +66,7 @@ func TestClockOfAnotherKeeper(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	c := client(t, serve(t, a, "other", keeper.ServerOptions{}), "k", issued(t, a, "/spike/nexus/n", time.Hour))
-	if at, err := c.Clock(t.Context()); err == nil {
+	if at, err := c.ServerTime(t.Context()); err == nil {
 		t.Errorf("it shows %s", at)
 	}
 }
@@ -84,7 +84,7 @@ func TestLimitsOfRequests(t *testing.T) {
 	c := keeper.Unlimited(client(t, r, "k", peer))
 	var err error
 	for n := 0; n < 10_000 && err == nil; n++ {
-		_, err = c.Holds(t.Context())
+		_, err = c.ListShares(t.Context())
 	}
 	if !errors.Is(err, seal.ErrThrottled) {
 		t.Errorf("requests without a pause: %v", err)

@@ -54,7 +54,7 @@ func issued(t testing.TB, a *devca.Authority, path string, ttl time.Duration) *i
 	if err != nil {
 		t.Fatal(err)
 	}
-	return identity.New(svid, x509bundle.NewSet(a.Bundle()))
+	return identity.NewSource(svid, x509bundle.NewSet(a.Bundle()))
 }
 
 type running struct {
@@ -100,7 +100,7 @@ func serveOn(t testing.TB, l net.Listener, source *identity.Source, o keeper.Ser
 func client(t testing.TB, r *running, name string, source *identity.Source) *keeper.Client {
 	t.Helper()
 	c, err := keeper.NewClient(keeper.ClientOptions{Name: name, URL: r.url, TrustDomains: trust.Nexus, Source: source,
-		Roster: func() keeper.Roster { return allPeers }})
+		Members: func() keeper.MemberList { return allPeers }})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -122,13 +122,13 @@ func raw(t testing.TB, r *running, source *identity.Source, path, body string) (
 	return resp.StatusCode, string(b), resp.Header, err
 }
 
-func slot(cluster byte, incarnation uint64, set byte, index int) seal.Slot {
-	return seal.Slot{Cluster: seal.ClusterRef{ID: [16]byte{cluster}, Incarnation: incarnation}, Set: [16]byte{set}, Index: index}
+func slot(cluster byte, incarnation uint64, set byte, index int) seal.ShareRef {
+	return seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte{cluster}, Incarnation: incarnation}, Set: [16]byte{set}, Index: index}
 }
 
 func share(b byte) []byte { return bytes.Repeat([]byte{b}, 32) }
 
-func TestPlaceFetchSettle(t *testing.T) {
+func TestPlaceFetchActivate(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
@@ -142,44 +142,44 @@ func TestPlaceFetchSettle(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", what, err, want)
 		}
 	}
-	holds := func(what string, s seal.Slot, want byte) {
+	holds := func(what string, s seal.ShareRef, want byte) {
 		t.Helper()
 		got, err := other.Fetch(ctx, s)
 		if err != nil || !bytes.Equal(got, share(want)) {
 			t.Errorf("%s: %x, %v", what, got, err)
 		}
 	}
-	fetch := func(s seal.Slot) error { _, err := c.Fetch(ctx, s); return err }
+	fetch := func(s seal.ShareRef) error { _, err := c.Fetch(ctx, s); return err }
 
 	is("empty", fetch(slot(1, 1, 1, 1)), seal.ErrNoShare)
-	is("settle nothing", c.Settle(ctx, slot(1, 1, 1, 0).Cluster, [16]byte{1}, 1), seal.ErrNoShare)
+	is("settle nothing", c.Activate(ctx, slot(1, 1, 1, 0).Cluster, [16]byte{1}, 1), seal.ErrNoShare)
 	is("place", c.Place(ctx, slot(1, 1, 1, 1), share(1)), nil)
 	holds("pending share", slot(1, 1, 1, 1), 1)
-	is("other index", fetch(slot(1, 1, 1, 2)), seal.ErrOtherSet)
-	is("other set", fetch(slot(1, 1, 9, 1)), seal.ErrOtherSet)
-	is("foreign fetch", fetch(slot(2, 1, 1, 1)), seal.ErrForeignSet)
-	is("foreign place", c.Place(ctx, slot(2, 1, 1, 1), share(9)), seal.ErrForeignSet)
-	is("settle", c.Settle(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
-	is("settle again", c.Settle(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
+	is("other index", fetch(slot(1, 1, 1, 2)), seal.ErrOtherShareSet)
+	is("other set", fetch(slot(1, 1, 9, 1)), seal.ErrOtherShareSet)
+	is("foreign fetch", fetch(slot(2, 1, 1, 1)), seal.ErrOtherCluster)
+	is("foreign place", c.Place(ctx, slot(2, 1, 1, 1), share(9)), seal.ErrOtherCluster)
+	is("settle", c.Activate(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
+	is("settle again", c.Activate(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 1), nil)
 	is("replace", c.Place(ctx, slot(1, 1, 1, 1), share(2)), nil)
 	holds("replaced share", slot(1, 1, 1, 1), 2)
 
-	is("settle by a newer state", c.Settle(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 20), nil)
+	is("settle by a newer state", c.Activate(ctx, slot(1, 1, 1, 1).Cluster, [16]byte{1}, 20), nil)
 	is("place the next set", c.Place(ctx, slot(1, 1, 2, 1), share(3)), nil)
 	holds("current beside pending", slot(1, 1, 1, 1), 2)
 	holds("pending beside current", slot(1, 1, 2, 1), 3)
-	is("settle by an older state", c.Settle(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 19), seal.ErrStale)
+	is("settle by an older state", c.Activate(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 19), seal.ErrStaleRequest)
 	holds("current as it was", slot(1, 1, 1, 1), 2)
-	is("settle the next set", c.Settle(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 21), nil)
-	is("the old set is gone", fetch(slot(1, 1, 1, 1)), seal.ErrStale)
-	is("the old set stays gone", c.Place(ctx, slot(1, 1, 1, 1), share(2)), seal.ErrStale)
+	is("settle the next set", c.Activate(ctx, slot(1, 1, 2, 1).Cluster, [16]byte{2}, 21), nil)
+	is("the old set is gone", fetch(slot(1, 1, 1, 1)), seal.ErrStaleRequest)
+	is("the old set stays gone", c.Place(ctx, slot(1, 1, 1, 1), share(2)), seal.ErrStaleRequest)
 
 	is("higher incarnation", c.Place(ctx, slot(1, 2, 3, 1), share(4)), nil)
 	holds("lower one until it is settled", slot(1, 1, 2, 1), 3)
-	is("settle the higher", c.Settle(ctx, slot(1, 2, 3, 1).Cluster, [16]byte{3}, 2), nil)
-	is("lower fetch", fetch(slot(1, 1, 2, 1)), seal.ErrStale)
-	is("lower place", c.Place(ctx, slot(1, 1, 7, 1), share(9)), seal.ErrStale)
-	slots, err := c.Holds(ctx)
+	is("settle the higher", c.Activate(ctx, slot(1, 2, 3, 1).Cluster, [16]byte{3}, 2), nil)
+	is("lower fetch", fetch(slot(1, 1, 2, 1)), seal.ErrStaleRequest)
+	is("lower place", c.Place(ctx, slot(1, 1, 7, 1), share(9)), seal.ErrStaleRequest)
+	slots, err := c.ListShares(ctx)
 	if err != nil || len(slots) != 1 || slots[0] != slot(1, 2, 3, 1) {
 		t.Errorf("holds %v, %v", slots, err)
 	}
@@ -191,7 +191,7 @@ func TestPendingSetsAreBounded(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	c := keeper.Unlimited(client(t, serve(t, a, "k", keeper.ServerOptions{}), "k", issued(t, a, "/spike/nexus", time.Hour)))
-	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 200, 1), share(1)), c.Settle(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
+	if err := errors.Join(c.Place(t.Context(), slot(1, 1, 200, 1), share(1)), c.Activate(t.Context(), slot(1, 1, 0, 0).Cluster, [16]byte{200}, 1)); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 50 {
@@ -199,11 +199,11 @@ func TestPendingSetsAreBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	slots, err := c.Holds(t.Context())
+	slots, err := c.ListShares(t.Context())
 	if err != nil || len(slots) != 9 {
 		t.Fatalf("%d slots, %v", len(slots), err)
 	}
-	for _, s := range []seal.Slot{slot(1, 1, 200, 1), slot(1, 1, 43, 1), slot(1, 1, 50, 1)} {
+	for _, s := range []seal.ShareRef{slot(1, 1, 200, 1), slot(1, 1, 43, 1), slot(1, 1, 50, 1)} {
 		if _, err := c.Fetch(t.Context(), s); err != nil {
 			t.Errorf("%v: %v", s.Set[0], err)
 		}
@@ -214,7 +214,7 @@ func TestPinnedToAConfiguredCluster(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	c := client(t, serve(t, a, "k", keeper.ServerOptions{ClusterID: [16]byte{5}}), "k", issued(t, a, "/spike/nexus/n", time.Hour))
-	if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); !errors.Is(err, seal.ErrForeignSet) {
+	if err := c.Place(t.Context(), slot(1, 1, 1, 1), share(1)); !errors.Is(err, seal.ErrOtherCluster) {
 		t.Errorf("foreign: %v", err)
 	}
 	if err := c.Place(t.Context(), slot(5, 1, 1, 1), share(1)); err != nil {
@@ -222,7 +222,7 @@ func TestPinnedToAConfiguredCluster(t *testing.T) {
 	}
 }
 
-func TestSpikeWire(t *testing.T) {
+func TestSpikeRoutesAreCompatible(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	r := serve(t, a, "k", keeper.ServerOptions{})
@@ -276,7 +276,7 @@ func TestSpikeWire(t *testing.T) {
 	}
 }
 
-func TestWhoMayTalk(t *testing.T) {
+func TestOnlyNexusAndBootstrapAreAuthorized(t *testing.T) {
 	t.Parallel()
 	a, other, twin := authority(t, "spike.ist"), authority(t, "other.ist"), authority(t, "spike.ist")
 	r := serve(t, a, "k", keeper.ServerOptions{})
@@ -308,7 +308,7 @@ func TestWhoMayTalk(t *testing.T) {
 	}
 }
 
-func TestClientInsistsOnItsKeeper(t *testing.T) {
+func TestClientRejectsWrongKeeper(t *testing.T) {
 	t.Parallel()
 	a, twin := authority(t, "spike.ist"), authority(t, "spike.ist")
 	nexus := issued(t, a, "/spike/nexus/n", time.Hour)
@@ -384,13 +384,13 @@ func TestClientOutlivesSVIDs(t *testing.T) {
 			renewing := &renewing{authority: a, path: path}
 			sources := map[string]*identity.Source{
 				"/spike/nexus/n": issued(t, a, "/spike/nexus/n", time.Hour), "/spike/keeper/k": issued(t, a, "/spike/keeper/k", time.Hour)}
-			sources[path] = identity.New(renewing, x509bundle.NewSet(a.Bundle()))
+			sources[path] = identity.NewSource(renewing, x509bundle.NewSet(a.Bundle()))
 			c := client(t, serveAs(t, sources["/spike/keeper/k"]), "k", sources["/spike/nexus/n"])
-			if _, err := c.Holds(t.Context()); err != nil {
+			if _, err := c.ListShares(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			<-time.After(time.Until(*renewing.end.Load()) + time.Millisecond) // time has to pass
-			if _, err := c.Holds(t.Context()); err != nil {
+			if _, err := c.ListShares(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -412,7 +412,7 @@ func (r *renewing) GetX509SVID() (*x509svid.SVID, error) {
 	return svid, err
 }
 
-func TestRotatedSVIDsKeepTalking(t *testing.T) {
+func TestRequestsSurviveSVIDRotation(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	open := func(path string) *identity.Source {
@@ -470,7 +470,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 		}
 		defer silent.Close()
 	}
-	if _, err := client(t, r, "k", nexus).Holds(t.Context()); err != nil {
+	if _, err := client(t, r, "k", nexus).ListShares(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	hog.SetReadDeadline(time.Now().Add(time.Minute))
@@ -496,10 +496,10 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 	first := seal.New(seal.Config{Logger: quiet})
 	defer first.Lock()
-	if err := first.Initialise(t.Context(), l, seal.Split{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+	if err := first.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
-	blob, err := first.Encrypt(seal.Data, seal.AAD{Kind: "x"}, []byte("hello"))
+	blob, err := first.Encrypt(seal.PurposeData, seal.AAD{Kind: "x"}, []byte("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -512,11 +512,11 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err, reports)
 	}
-	if got, err := second.Decrypt(seal.Data, seal.AAD{Kind: "x"}, blob); err != nil || string(got) != "hello" {
+	if got, err := second.Decrypt(seal.PurposeData, seal.AAD{Kind: "x"}, blob); err != nil || string(got) != "hello" {
 		t.Fatal(got, err)
 	}
 	reports, err = second.Inspect(t.Context(), l.state, keepers)
-	if err != nil || reports[1].Health != seal.Unreachable || reports[0].Health != seal.Good {
+	if err != nil || reports[1].Health != seal.HealthUnreachable || reports[0].Health != seal.HealthGood {
 		t.Fatal(reports, err)
 	}
 	again, err := net.Listen("tcp", addr)
@@ -528,7 +528,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 	}
 	serveOn(t, again, issued(t, a, "/spike/keeper/keeper-2", time.Hour), keeper.ServerOptions{})
-	if reports, _ = second.Inspect(t.Context(), l.state, keepers); reports[1].Health != seal.Empty {
+	if reports, _ = second.Inspect(t.Context(), l.state, keepers); reports[1].Health != seal.HealthEmpty {
 		t.Fatal(reports)
 	}
 	if reports, err = second.Refill(t.Context(), l.state, keepers); err != nil || !reports[1].Refilled {
@@ -542,7 +542,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 }
 
 // Two initialisations race at real Keepers. One wins, and the Keepers still have its shares.
-func TestTwoInitialisationsAtOnce(t *testing.T) {
+func TestTwoInitializationsAtOnce(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	for range 5 {
@@ -556,7 +556,7 @@ func TestTwoInitialisationsAtOnce(t *testing.T) {
 		for i := range errs {
 			wg.Go(func() {
 				s := seal.New(seal.Config{Logger: quiet})
-				errs[i] = s.Initialise(context.Background(), l, seal.Split{Keepers: keepers, Shares: 3, Threshold: 3})
+				errs[i] = s.Initialize(context.Background(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 3})
 				s.Lock()
 			})
 		}
@@ -598,7 +598,7 @@ func (l *ledger) Begin(_ context.Context, set seal.ShareSet, supersedes [16]byte
 	return nil
 }
 
-func (l *ledger) Commit(_ context.Context, c seal.Commitment, _ uint64) error {
+func (l *ledger) Commit(_ context.Context, c seal.ShareSetCommit, _ uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.state.Pending == nil || l.state.Pending.ID != c.Set {
@@ -611,4 +611,4 @@ func (l *ledger) Commit(_ context.Context, c seal.Commitment, _ uint64) error {
 }
 
 // allPeers is the roster of tests that are not about members.
-var allPeers = keeper.Roster{IDs: []string{"", "n", "first", "nexus-1", "nexus-2", "greedy", "decent"}, Incarnation: 1, Index: 1}
+var allPeers = keeper.MemberList{IDs: []string{"", "n", "first", "nexus-1", "nexus-2", "greedy", "decent"}, Incarnation: 1, Index: 1}

@@ -68,7 +68,7 @@ func TestNoShareStaysInMemoryAfterItIsReplaced(t *testing.T) {
 		if err != nil || !bytes.Equal(got, share) {
 			t.Fatal(err)
 		}
-		must(c.Settle(t.Context(), slot(1, 1, set, 1).Cluster, slot(1, 1, set, 1).Set, uint64(set)))
+		must(c.Activate(t.Context(), slot(1, 1, set, 1).Cluster, slot(1, 1, set, 1).Set, uint64(set)))
 		name := "the present share"
 		if set <= old {
 			name = "an old share"

@@ -23,20 +23,20 @@ const (
 	routeShard      = "/v1/store/shard"
 	routePlace      = "/v1/keeper/place"
 	routeFetch      = "/v1/keeper/fetch"
-	routeSettle     = "/v1/keeper/settle"
-	routeHolds      = "/v1/keeper/holds"
+	routeActivate   = "/v1/keeper/settle"
+	routeListShares = "/v1/keeper/holds"
 	routeProve      = "/v1/keeper/prove"
 	routeStatus     = "/v1/keeper/status"
 )
 
-// operations has a name for people for each route.
-var operations = map[string]string{routeContribute: "contribute", routeShard: "shard", routePlace: "place", routeFetch: "fetch",
-	routeSettle: "settle", routeHolds: "holds", routeProve: "prove", routeStatus: "status"}
+// operationNames has a name for people for each route.
+var operationNames = map[string]string{routeContribute: "contribute", routeShard: "shard", routePlace: "place", routeFetch: "fetch",
+	routeActivate: "settle", routeListShares: "holds", routeProve: "prove", routeStatus: "status"}
 
 const (
-	// maxBody bounds a request. The longest valid one has the largest roster.
-	maxBody   = 32 << 10
-	nonceSize = 32
+	// maxRequestBytes bounds a request. The longest valid one has the largest roster.
+	maxRequestBytes = 32 << 10
+	nonceSize       = 32
 	// maxDepth bounds nesting. The deepest valid request has an array in an object.
 	maxDepth = 4
 )
@@ -44,24 +44,24 @@ const (
 // Codes in the "err" field of an answer. The first two are SPIKE's.
 const (
 	codeBadRequest   = "api_bad_request"
-	codeUnauthorised = "access_unauthorized"
+	codeUnauthorized = "access_unauthorized"
 	codeNoShare      = "keeper_no_share"
 	codeOtherSet     = "keeper_other_set"
 	codeForeign      = "keeper_foreign_cluster"
 	codeStale        = "keeper_stale"
 	codeNotMember    = "keeper_not_a_member"
 	codeThrottled    = "keeper_too_many_requests"
-	codeSVIDEnded    = "keeper_svid_ended"
+	codeSVIDExpired  = "keeper_svid_ended"
 )
 
-// errBadAnswer does not wrap its cause, which could quote a share.
-var errBadAnswer = errors.New("keeper: the answer is not what this version expects")
+// errBadResponse does not wrap its cause, which could quote a share.
+var errBadResponse = errors.New("keeper: the answer is not what this version expects")
 
 // errBadRequest does not describe the content, which may be a share.
 var errBadRequest = errors.New("keeper: bad request")
 
-// slotWire is the JSON form of a slot on our routes. A []byte is base64 in JSON.
-type slotWire struct {
+// shareRefJSON is the JSON form of a slot on our routes. A []byte is base64 in JSON.
+type shareRefJSON struct {
 	Cluster     []byte `json:"cluster"`
 	Incarnation uint64 `json:"incarnation"`
 	Set         []byte `json:"set"`
@@ -71,18 +71,18 @@ type slotWire struct {
 	AsOf        uint64 `json:"as_of,omitempty"`
 	Current     bool   `json:"current,omitempty"`
 	// Members of the cluster; in requests that change what the Keeper holds, and in a status.
-	Members *Roster `json:"members,omitempty"`
+	Members *MemberList `json:"members,omitempty"`
 }
 
-func wireSlot(s seal.Slot) slotWire {
-	return slotWire{Cluster: s.Cluster.ID[:], Incarnation: s.Cluster.Incarnation, Set: s.Set[:], Index: s.Index}
+func shareRefToJSON(s seal.ShareRef) shareRefJSON {
+	return shareRefJSON{Cluster: s.Cluster.ID[:], Incarnation: s.Cluster.Incarnation, Set: s.Set[:], Index: s.Index}
 }
 
-func (w slotWire) slot() (s seal.Slot, err error) {
+func (w shareRefJSON) shareRef() (s seal.ShareRef, err error) {
 	if len(w.Cluster) != 16 || len(w.Set) != 16 || w.Incarnation == 0 {
 		return s, errBadRequest
 	}
-	s = seal.Slot{Cluster: seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation}, Set: [16]byte(w.Set), Index: w.Index}
+	s = seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte(w.Cluster), Incarnation: w.Incarnation}, Set: [16]byte(w.Set), Index: w.Index}
 	if s.Cluster.ID == [16]byte{} || s.Set == [16]byte{} || s.Index < 0 || s.Index > seal.MaxShares {
 		return s, errBadRequest
 	}
@@ -91,21 +91,21 @@ func (w slotWire) slot() (s seal.Slot, err error) {
 
 // Exact fields of each request on our routes. All must be present, and no others.
 var (
-	placeFields  = []string{"cluster", "incarnation", "set", "index", "share", "members"}
-	fetchFields  = placeFields[:4]
-	settleFields = []string{"cluster", "incarnation", "set", "as_of", "members"}
-	proveFields  = []string{"cluster", "incarnation", "set", "index", "nonce"}
+	placeFields    = []string{"cluster", "incarnation", "set", "index", "share", "members"}
+	fetchFields    = placeFields[:4]
+	activateFields = []string{"cluster", "incarnation", "set", "as_of", "members"}
+	proveFields    = []string{"cluster", "incarnation", "set", "index", "nonce"}
 )
 
-// parseSlot parses a request on our routes strictly. payload is the share or the nonce, if the
+// parseShareRequest parses a request on our routes strictly. payload is the share or the nonce, if the
 // request has one. The caller wipes it.
-func parseSlot(body []byte, fields []string) (slot seal.Slot, payload []byte, err error) {
-	erase.Do(func() { slot, payload, err = parseSlotWithin(body, fields) })
+func parseShareRequest(body []byte, fields []string) (slot seal.ShareRef, payload []byte, err error) {
+	erase.Do(func() { slot, payload, err = parseShareRequestUnerased(body, fields) })
 	return slot, payload, err
 }
 
-func parseSlotWithin(body []byte, fields []string) (slot seal.Slot, payload []byte, err error) {
-	keys, err := inspect(body)
+func parseShareRequestUnerased(body []byte, fields []string) (slot seal.ShareRef, payload []byte, err error) {
+	keys, err := checkJSONObject(body)
 	if err != nil {
 		return slot, nil, err
 	}
@@ -113,18 +113,18 @@ func parseSlotWithin(body []byte, fields []string) (slot seal.Slot, payload []by
 	if want := slices.Sorted(slices.Values(fields)); !slices.Equal(keys, want) {
 		return slot, nil, errBadRequest
 	}
-	var w slotWire
+	var w shareRefJSON
 	if err := json.Unmarshal(body, &w); err != nil {
 		locked.Wipe(w.Share)
 		return slot, nil, errBadRequest
 	}
-	slot, err = w.slot()
+	slot, err = w.shareRef()
 	if slices.Contains(fields, "index") && slot.Index == 0 {
 		err = errBadRequest
 	}
 	payload = w.Share
 	switch {
-	case slices.Contains(fields, "share") && !validShare(w.Share):
+	case slices.Contains(fields, "share") && !isValidShare(w.Share):
 		err = errBadRequest
 	case slices.Contains(fields, "nonce"):
 		if payload = w.Nonce; len(w.Nonce) != nonceSize {
@@ -133,54 +133,54 @@ func parseSlotWithin(body []byte, fields []string) (slot seal.Slot, payload []by
 	}
 	if err != nil {
 		locked.Wipe(w.Share)
-		return seal.Slot{}, nil, err
+		return seal.ShareRef{}, nil, err
 	}
 	return slot, payload, nil
 }
 
 // parsePlace parses a request to place a share. The caller wipes the share.
-func parsePlace(body []byte) (slot seal.Slot, share []byte, roster Roster, err error) {
-	if slot, share, err = parseSlot(body, placeFields); err != nil {
+func parsePlace(body []byte) (slot seal.ShareRef, share []byte, roster MemberList, err error) {
+	if slot, share, err = parseShareRequest(body, placeFields); err != nil {
 		return slot, nil, roster, err
 	}
-	if roster, err = parseRoster(body); err != nil {
+	if roster, err = parseMemberList(body); err != nil {
 		locked.Wipe(share)
-		return seal.Slot{}, nil, roster, err
+		return seal.ShareRef{}, nil, roster, err
 	}
 	return slot, share, roster, nil
 }
 
-// parseSettle parses a request to settle a set. asOf is the log index of the state that shows the
+// parseActivate parses a request to settle a set. asOf is the log index of the state that shows the
 // set as committed; it is never 0.
-func parseSettle(body []byte) (slot seal.Slot, asOf uint64, roster Roster, err error) {
-	if slot, _, err = parseSlot(body, settleFields); err != nil {
+func parseActivate(body []byte) (slot seal.ShareRef, asOf uint64, roster MemberList, err error) {
+	if slot, _, err = parseShareRequest(body, activateFields); err != nil {
 		return slot, 0, roster, err
 	}
 	var w struct {
 		AsOf uint64 `json:"as_of"`
 	}
 	if json.Unmarshal(body, &w) != nil || w.AsOf == 0 {
-		return seal.Slot{}, 0, roster, errBadRequest
+		return seal.ShareRef{}, 0, roster, errBadRequest
 	}
-	if roster, err = parseRoster(body); err != nil {
-		return seal.Slot{}, 0, roster, err
+	if roster, err = parseMemberList(body); err != nil {
+		return seal.ShareRef{}, 0, roster, err
 	}
 	return slot, w.AsOf, roster, nil
 }
 
-func parseRoster(body []byte) (Roster, error) {
+func parseMemberList(body []byte) (MemberList, error) {
 	var w struct {
-		Members *Roster `json:"members"`
+		Members *MemberList `json:"members"`
 	}
-	if json.Unmarshal(body, &w) != nil || w.Members == nil || !w.Members.valid() {
-		return Roster{}, errBadRequest
+	if json.Unmarshal(body, &w) != nil || w.Members == nil || !w.Members.isValid() {
+		return MemberList{}, errBadRequest
 	}
 	return *w.Members, nil
 }
 
 // parseEmpty accepts a JSON object. If strict is true, the object must be empty.
 func parseEmpty(body []byte, strict bool) error {
-	keys, err := inspect(body)
+	keys, err := checkJSONObject(body)
 	if err == nil && strict && len(keys) > 0 {
 		return errBadRequest
 	}
@@ -190,12 +190,12 @@ func parseEmpty(body []byte, strict bool) error {
 // parseContribution parses SPIKE's {"shard":[32 numbers]}. It ignores other fields, as SPIKE's
 // servers do.
 func parseContribution(body []byte) (share []byte, err error) {
-	erase.Do(func() { share, err = parseContributionWithin(body) })
+	erase.Do(func() { share, err = parseContributionUnerased(body) })
 	return share, err
 }
 
-func parseContributionWithin(body []byte) ([]byte, error) {
-	if _, err := inspect(body); err != nil {
+func parseContributionUnerased(body []byte) ([]byte, error) {
+	if _, err := checkJSONObject(body); err != nil {
 		return nil, err
 	}
 	var w struct {
@@ -213,21 +213,21 @@ func parseContributionWithin(body []byte) ([]byte, error) {
 		}
 		share[i] = byte(n)
 	}
-	if !validShare(share) {
+	if !isValidShare(share) {
 		return nil, errBadRequest
 	}
 	return share, nil
 }
 
-// validShare reports whether b can be a share. An all-zero share means "none" to SPIKE.
-func validShare(b []byte) bool {
+// isValidShare reports whether b can be a share. An all-zero share means "none" to SPIKE.
+func isValidShare(b []byte) bool {
 	return len(b) == shareSize && !bytes.Equal(b, make([]byte, shareSize))
 }
 
-// inspect checks that body is one JSON object, not nested too deeply, without duplicate names in
+// checkJSONObject checks that body is one JSON object, not nested too deeply, without duplicate names in
 // any object. It returns the names at the top level. It compares names without case, as
 // encoding/json does. Otherwise two readers could understand "shard" and "Shard" differently.
-func inspect(body []byte) (top []string, err error) {
+func checkJSONObject(body []byte) (top []string, err error) {
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.UseNumber()
 	type level struct {
@@ -278,8 +278,8 @@ func inspect(body []byte) (top []string, err error) {
 
 // Answers that carry a share are built by hand, in one buffer that the caller wipes.
 
-// shardAnswer returns SPIKE's form of a share: an array of numbers, and "Err" with a capital.
-func shardAnswer(b []byte, share []byte) []byte {
+// appendShardResponse returns SPIKE's form of a share: an array of numbers, and "Err" with a capital.
+func appendShardResponse(b []byte, share []byte) []byte {
 	b = append(b, `{"shard":[`...)
 	for i, n := range share {
 		if i > 0 {
@@ -290,8 +290,8 @@ func shardAnswer(b []byte, share []byte) []byte {
 	return append(b, `],"Err":""}`...)
 }
 
-// fetchAnswer returns the form of a share on our routes.
-func fetchAnswer(b []byte, share []byte) []byte {
+// appendFetchResponse returns the form of a share on our routes.
+func appendFetchResponse(b []byte, share []byte) []byte {
 	erase.Do(func() {
 		b = append(b, `{"share":"`...)
 		b = base64.StdEncoding.AppendEncode(b, share)
@@ -300,31 +300,31 @@ func fetchAnswer(b []byte, share []byte) []byte {
 	return b
 }
 
-// holdsAnswer returns a list of slots, without shares.
-func holdsAnswer(slots []HeldSlot) []byte {
-	return mustJSON(map[string][]slotWire{"slots": wireSlots(slots)})
+// encodeListSharesResponse returns a list of slots, without shares.
+func encodeListSharesResponse(slots []HeldShare) []byte {
+	return mustJSON(map[string][]shareRefJSON{"slots": heldSharesToJSON(slots)})
 }
 
-func wireSlots(slots []HeldSlot) []slotWire {
-	list := make([]slotWire, len(slots))
+func heldSharesToJSON(slots []HeldShare) []shareRefJSON {
+	list := make([]shareRefJSON, len(slots))
 	for i, h := range slots {
-		list[i] = wireSlot(h.Slot)
+		list[i] = shareRefToJSON(h.ShareRef)
 		list[i].Current = h.Current
 	}
 	return list
 }
 
-func heldSlots(list []slotWire) ([]HeldSlot, error) {
-	slots := make([]HeldSlot, len(list))
+func heldSharesFromJSON(list []shareRefJSON) ([]HeldShare, error) {
+	slots := make([]HeldShare, len(list))
 	for i, w := range list {
-		slot, err := w.slot()
+		slot, err := w.shareRef()
 		if err != nil {
 			return nil, err
 		}
-		slots[i] = HeldSlot{Slot: slot, Current: w.Current}
+		slots[i] = HeldShare{ShareRef: slot, Current: w.Current}
 		if w.Members != nil {
-			if !validIDs(w.Members.IDs) {
-				return nil, errBadAnswer
+			if !areValidIDs(w.Members.IDs) {
+				return nil, errBadResponse
 			}
 			slots[i].Members = w.Members.IDs
 		}
@@ -336,48 +336,48 @@ func heldSlots(list []slotWire) ([]HeldSlot, error) {
 type Status struct {
 	Version string
 	Started time.Time
-	Slots   []HeldSlot
-	Askers  []Asking // latest clients, the newest first; bounded
+	Slots   []HeldShare
+	Askers  []CallerStats // latest clients, the newest first; bounded
 }
 
-type statusWire struct {
-	Version string     `json:"version"`
-	Started time.Time  `json:"started"`
-	Slots   []slotWire `json:"slots"`
-	Askers  []Asking   `json:"askers"`
+type statusJSON struct {
+	Version string         `json:"version"`
+	Started time.Time      `json:"started"`
+	Slots   []shareRefJSON `json:"slots"`
+	Askers  []CallerStats  `json:"askers"`
 }
 
-func statusAnswer(s Status) []byte {
-	slots := wireSlots(s.Slots)
+func encodeStatusResponse(s Status) []byte {
+	slots := heldSharesToJSON(s.Slots)
 	for i, h := range s.Slots {
 		if len(h.Members) > 0 {
-			slots[i].Members = &Roster{IDs: h.Members}
+			slots[i].Members = &MemberList{IDs: h.Members}
 		}
 	}
-	return mustJSON(statusWire{s.Version, s.Started, slots, s.Askers})
+	return mustJSON(statusJSON{s.Version, s.Started, slots, s.Askers})
 }
 
 // parseStatus parses a status. It ignores unknown fields, which a later release may add. Because a
 // Keeper may lie, the status is bounded and printable on a terminal, and no right depends on it.
 func parseStatus(b []byte) (Status, error) {
-	var w statusWire
-	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxSlots || len(w.Askers) > maxAskers || !printable(w.Version) || !canEncode(w.Started) {
-		return Status{}, errBadAnswer
+	var w statusJSON
+	if err := json.Unmarshal(b, &w); err != nil || len(w.Slots) > maxHeldShares || len(w.Askers) > maxCallers || !isPrintable(w.Version) || !canEncode(w.Started) {
+		return Status{}, errBadResponse
 	}
 	for _, a := range w.Askers {
-		if !printable(a.Peer) || !printable(a.Op) || !canEncode(a.Last) {
-			return Status{}, errBadAnswer
+		if !isPrintable(a.Peer) || !isPrintable(a.Op) || !canEncode(a.Last) {
+			return Status{}, errBadResponse
 		}
 	}
-	slots, err := heldSlots(w.Slots)
+	slots, err := heldSharesFromJSON(w.Slots)
 	if err != nil {
-		return Status{}, errBadAnswer
+		return Status{}, errBadResponse
 	}
 	return Status{w.Version, w.Started, slots, w.Askers}, nil
 }
 
-// printable reports whether s is short and has only visible ASCII characters.
-func printable(s string) bool {
+// isPrintable reports whether s is short and has only visible ASCII characters.
+func isPrintable(s string) bool {
 	return len(s) <= 256 && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
 }
 
@@ -388,18 +388,20 @@ func canEncode(t time.Time) bool {
 	return err == nil
 }
 
-// maxSlots bounds the slots in an answer: one current, and the pending ones.
-const maxSlots = 1 + maxPending
+// maxHeldShares bounds the slots in an answer: one current, and the pending ones.
+const maxHeldShares = 1 + maxPendingShares
 
-// proofAnswer returns the answer to a challenge.
-func proofAnswer(proof [32]byte) []byte { return mustJSON(map[string][]byte{"proof": proof[:]}) }
+// encodeProofResponse returns the answer to a challenge.
+func encodeProofResponse(proof [32]byte) []byte {
+	return mustJSON(map[string][]byte{"proof": proof[:]})
+}
 
 func parseProof(b []byte) (proof [32]byte, err error) {
 	var w struct {
 		Proof []byte `json:"proof"`
 	}
 	if err := json.Unmarshal(b, &w); err != nil || len(w.Proof) != len(proof) {
-		return proof, errBadAnswer
+		return proof, errBadResponse
 	}
 	return [32]byte(w.Proof), nil
 }
@@ -412,8 +414,8 @@ func mustJSON(v any) []byte {
 	return b
 }
 
-// placeRequest returns the body of a request that places a share.
-func placeRequest(slot seal.Slot, share []byte, roster Roster) []byte {
+// encodePlaceRequest returns the body of a request that places a share.
+func encodePlaceRequest(slot seal.ShareRef, share []byte, roster MemberList) []byte {
 	members := mustJSON(roster)
 	b := make([]byte, 0, 512+len(members))
 	b = append(b, `{"cluster":"`...)
@@ -430,16 +432,16 @@ func placeRequest(slot seal.Slot, share []byte, roster Roster) []byte {
 	return append(append(b, members...), '}')
 }
 
-// code returns the HTTP status and the code for an error of the vault.
-func code(err error) (status int, code string) {
+// errorToCode returns the HTTP status and the code for an error of the vault.
+func errorToCode(err error) (status int, code string) {
 	switch {
 	case errors.Is(err, seal.ErrNoShare):
 		return 404, codeNoShare
-	case errors.Is(err, seal.ErrOtherSet):
+	case errors.Is(err, seal.ErrOtherShareSet):
 		return 409, codeOtherSet
-	case errors.Is(err, seal.ErrForeignSet):
+	case errors.Is(err, seal.ErrOtherCluster):
 		return 409, codeForeign
-	case errors.Is(err, seal.ErrStale):
+	case errors.Is(err, seal.ErrStaleRequest):
 		return 409, codeStale
 	case errors.Is(err, seal.ErrNotMember):
 		return 403, codeNotMember
@@ -449,26 +451,26 @@ func code(err error) (status int, code string) {
 	return 400, codeBadRequest
 }
 
-var errOwnSVIDEnded = errors.New("keeper: the Keeper says that the SVID of this connection has ended")
+var errOwnSVIDExpired = errors.New("keeper: the Keeper says that the SVID of this connection has ended")
 
-// fromCode returns the error for an HTTP status and a code.
-func fromCode(status int, code string) error {
+// errorFromCode returns the error for an HTTP status and a code.
+func errorFromCode(status int, code string) error {
 	switch code {
 	case codeNoShare:
 		return seal.ErrNoShare
 	case codeOtherSet:
-		return seal.ErrOtherSet
+		return seal.ErrOtherShareSet
 	case codeForeign:
-		return seal.ErrForeignSet
+		return seal.ErrOtherCluster
 	case codeStale:
-		return seal.ErrStale
+		return seal.ErrStaleRequest
 	case codeNotMember:
 		return seal.ErrNotMember
 	case codeThrottled:
 		return seal.ErrThrottled
-	case codeSVIDEnded:
-		return errOwnSVIDEnded
-	case codeUnauthorised:
+	case codeSVIDExpired:
+		return errOwnSVIDExpired
+	case codeUnauthorized:
 		return errors.New("keeper: the Keeper does not admit this identity here; check its trust domains, and that this is a Nexus peer")
 	}
 	return fmt.Errorf("keeper: the Keeper answered %d %.40q", status, code)

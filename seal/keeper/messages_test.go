@@ -15,12 +15,12 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-var someSlot = seal.Slot{Cluster: seal.ClusterRef{ID: [16]byte{1, 2}, Incarnation: 3}, Set: [16]byte{4}, Index: 5}
+var someSlot = seal.ShareRef{Cluster: seal.ClusterRef{ID: [16]byte{1, 2}, Incarnation: 3}, Set: [16]byte{4}, Index: 5}
 
 func TestPlaceRequestRoundTrip(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
-		s := seal.Slot{
+		s := seal.ShareRef{
 			Cluster: seal.ClusterRef{ID: [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "cluster")), Incarnation: rapid.Uint64Min(1).Draw(t, "incarnation")},
 			Set:     [16]byte(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "set")),
 			Index:   rapid.IntRange(1, seal.MaxShares).Draw(t, "index"),
@@ -29,7 +29,7 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 		s.Set[0] |= 1
 		share := rapid.SliceOfN(rapid.Byte(), 32, 32).Draw(t, "share")
 		share[31] |= 1
-		got, back, err := parseSlot(placeRequest(s, share, Roster{}), placeFields)
+		got, back, err := parseShareRequest(encodePlaceRequest(s, share, MemberList{}), placeFields)
 		if err != nil || got != s || !bytes.Equal(back, share) {
 			t.Fatal(got, back, err)
 		}
@@ -38,8 +38,8 @@ func TestPlaceRequestRoundTrip(t *testing.T) {
 
 func TestParseSlotIsStrict(t *testing.T) {
 	t.Parallel()
-	good := string(placeRequest(someSlot, bytes.Repeat([]byte{7}, 32), Roster{}))
-	if _, _, err := parseSlot([]byte(good), placeFields); err != nil {
+	good := string(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
+	if _, _, err := parseShareRequest([]byte(good), placeFields); err != nil {
 		t.Fatal(err)
 	}
 	change := func(old, new string) string {
@@ -75,12 +75,12 @@ func TestParseSlotIsStrict(t *testing.T) {
 		"a string":           `"cluster"`,
 		"unterminated":       good[:len(good)-1],
 	} {
-		if slot, share, err := parseSlot([]byte(body), placeFields); err == nil {
+		if slot, share, err := parseShareRequest([]byte(body), placeFields); err == nil {
 			t.Errorf("%s: accepted as %+v %x", name, slot, share)
 		}
 	}
-	zero := string(placeRequest(someSlot, make([]byte, 32), Roster{}))
-	if _, _, err := parseSlot([]byte(zero), placeFields); err == nil {
+	zero := string(encodePlaceRequest(someSlot, make([]byte, 32), MemberList{}))
+	if _, _, err := parseShareRequest([]byte(zero), placeFields); err == nil {
 		t.Error("a share of zeros was accepted")
 	}
 }
@@ -90,7 +90,7 @@ func TestParserErrorsQuoteNothing(t *testing.T) {
 	t.Parallel()
 	for _, body := range []string{`{"shard":"CANARY"}`, `{"shard":[CANARY]}`, `CANARY`, `{"share":CANARY}`} {
 		_, e1 := parseContribution([]byte(body))
-		_, _, e2 := parseSlot([]byte(body), placeFields)
+		_, _, e2 := parseShareRequest([]byte(body), placeFields)
 		e3 := parseEmpty([]byte(body), true)
 		for _, err := range []error{e1, e2, e3} {
 			if err != nil && strings.Contains(err.Error(), "CANARY") {
@@ -100,46 +100,46 @@ func TestParserErrorsQuoteNothing(t *testing.T) {
 	}
 }
 
-func TestVaultForgetsAndRemembers(t *testing.T) {
+func TestShareStoreRemembersRetiredSets(t *testing.T) {
 	t.Parallel()
-	v := newVault([16]byte{})
-	if err := v.place("", someSlot, bytes.Repeat([]byte{1}, 32), Roster{}); err != nil {
+	v := newShareStore([16]byte{})
+	if err := v.place("", someSlot, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
 		t.Fatal(err)
 	}
-	v.contribute(bytes.Repeat([]byte{2}, 32))
+	v.storeContribution(bytes.Repeat([]byte{2}, 32))
 	v.wipe()
-	if len(v.slots()) != 0 || v.contribution("", func([]byte) {}) {
+	if len(v.list()) != 0 || v.withContribution("", func([]byte) {}) {
 		t.Error("a share survived the wipe")
 	}
-	for i := range 3 * maxRetired { // one set after another, as with many rekeys
+	for i := range 3 * maxRetiredSets { // one set after another, as with many rekeys
 		s := someSlot
 		s.Set = [16]byte{1, byte(i), byte(i >> 8)}
-		if err := v.place("", s, bytes.Repeat([]byte{1}, 32), Roster{}); err != nil {
+		if err := v.place("", s, bytes.Repeat([]byte{1}, 32), MemberList{}); err != nil {
 			t.Fatal(err)
 		}
-		if err := v.settle("", s.Cluster, s.Set, 0, Roster{}); err != nil {
+		if err := v.activate("", s.Cluster, s.Set, 0, MemberList{}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if len(v.shares) != 1 || len(v.retired) != maxRetired {
+	if len(v.shares) != 1 || len(v.retired) != maxRetiredSets {
 		t.Errorf("%d shares, %d retired", len(v.shares), len(v.retired))
 	}
 }
 
 func FuzzRequests(f *testing.F) {
-	f.Add(placeRequest(someSlot, bytes.Repeat([]byte{7}, 32), Roster{}))
+	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
 	f.Add([]byte(`{"shard":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,25,26,27,28,29,30,31,32]}`))
 	f.Add([]byte(`{"a":{"b":[1,{"c":null}]},"A":1}`))
 	f.Add([]byte(`{}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if slot, share, err := parseSlot(b, placeFields); err == nil {
-			again, back, err := parseSlot(placeRequest(slot, share, Roster{}), placeFields)
+		if slot, share, err := parseShareRequest(b, placeFields); err == nil {
+			again, back, err := parseShareRequest(encodePlaceRequest(slot, share, MemberList{}), placeFields)
 			if err != nil || again != slot || !bytes.Equal(back, share) {
 				t.Fatal("what was accepted does not survive a round trip", err)
 			}
 		}
 		if share, err := parseContribution(b); err == nil {
-			back, err := parseContribution(bytes.Replace(shardAnswer(nil, share), []byte(`"Err":""`), []byte(`"x":""`), 1))
+			back, err := parseContribution(bytes.Replace(appendShardResponse(nil, share), []byte(`"Err":""`), []byte(`"x":""`), 1))
 			if err != nil || !bytes.Equal(back, share) {
 				t.Fatal("a contribution does not survive a round trip", err)
 			}
@@ -164,26 +164,26 @@ func FuzzTrust(f *testing.F) {
 		segments := strings.Split(path, "/")
 		role := strings.Join(segments[:min(len(segments), 3)], "/")
 		want := role == "/spike/nexus" && len(segments) <= 4 || role == "/spike/bootstrap"
-		if got := trust.admits(id) == nil; got != want {
+		if got := trust.authorize(id) == nil; got != want {
 			t.Fatalf("%q: admitted %v", path, got)
 		}
 	})
 }
 
 func FuzzProveRequest(f *testing.F) {
-	w := wireSlot(someSlot)
+	w := shareRefToJSON(someSlot)
 	w.Nonce = bytes.Repeat([]byte{9}, nonceSize)
 	f.Add(mustJSON(w))
-	f.Add(placeRequest(someSlot, bytes.Repeat([]byte{7}, 32), Roster{}))
+	f.Add(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}))
 	f.Add([]byte(`{}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		slot, nonce, err := parseSlot(b, proveFields)
+		slot, nonce, err := parseShareRequest(b, proveFields)
 		if err != nil {
 			return
 		}
-		w := wireSlot(slot)
+		w := shareRefToJSON(slot)
 		w.Nonce = nonce
-		again, back, err := parseSlot(mustJSON(w), proveFields)
+		again, back, err := parseShareRequest(mustJSON(w), proveFields)
 		if err != nil || again != slot || !bytes.Equal(back, nonce) || len(nonce) != nonceSize {
 			t.Fatal("what was accepted does not survive a round trip", err)
 		}
@@ -192,16 +192,16 @@ func FuzzProveRequest(f *testing.F) {
 
 // The client must survive any answer of a Keeper, because Keepers may lie.
 func FuzzAnswers(f *testing.F) {
-	f.Add(proofAnswer([32]byte{1}))
-	f.Add(statusAnswer(Status{Version: "v1", Started: time.Unix(1, 0).UTC(), Slots: []HeldSlot{{someSlot, true, []string{"a", "b"}}},
-		Askers: []Asking{{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()}}}))
+	f.Add(encodeProofResponse([32]byte{1}))
+	f.Add(encodeStatusResponse(Status{Version: "v1", Started: time.Unix(1, 0).UTC(), Slots: []HeldShare{{someSlot, true, []string{"a", "b"}}},
+		Askers: []CallerStats{{Peer: "spiffe://spike.ist/spike/nexus/n", Op: "fetch", Count: 3, Refused: 1, Last: time.Unix(2, 0).UTC()}}}))
 	f.Add([]byte(`{"slots":[{}]}`))
 	f.Add([]byte(`{"started":"2000-01-01T00:00:00+24:00"}`))
 	f.Add([]byte(`{"askers":[{"last":"2000-01-01T00:00:00+24:00"}]}`))
 	f.Add([]byte("{\"version\":\"\\u001b[2J\"}"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if proof, err := parseProof(b); err == nil {
-			if again, err := parseProof(proofAnswer(proof)); err != nil || again != proof {
+			if again, err := parseProof(encodeProofResponse(proof)); err != nil || again != proof {
 				t.Fatal("a proof does not survive a round trip", err)
 			}
 		}
@@ -209,15 +209,15 @@ func FuzzAnswers(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(s.Slots) > maxSlots || len(s.Askers) > maxAskers || len(s.Version) > 256 {
+		if len(s.Slots) > maxHeldShares || len(s.Askers) > maxCallers || len(s.Version) > 256 {
 			t.Fatal("an answer without bounds")
 		}
-		for _, a := range append(s.Askers, Asking{Peer: s.Version}) {
+		for _, a := range append(s.Askers, CallerStats{Peer: s.Version}) {
 			if strings.ContainsAny(a.Peer+a.Op, "\x00\x07\x1b\n\r\t") {
 				t.Fatalf("%+q could do something to a terminal", a.Peer+a.Op)
 			}
 		}
-		if _, err := parseStatus(statusAnswer(s)); err != nil {
+		if _, err := parseStatus(encodeStatusResponse(s)); err != nil {
 			t.Fatal("a status does not survive a round trip", err)
 		}
 	})
@@ -225,19 +225,19 @@ func FuzzAnswers(f *testing.F) {
 
 func TestProveRequestIsStrict(t *testing.T) {
 	t.Parallel()
-	w := wireSlot(someSlot)
+	w := shareRefToJSON(someSlot)
 	for n, want := range map[int]bool{32: true, 31: false, 33: false, 0: false} {
 		w.Nonce = bytes.Repeat([]byte{1}, n)
-		if _, _, err := parseSlot(mustJSON(w), proveFields); (err == nil) != want {
+		if _, _, err := parseShareRequest(mustJSON(w), proveFields); (err == nil) != want {
 			t.Errorf("a nonce of %d bytes: %v", n, err)
 		}
 	}
 	w.Nonce = bytes.Repeat([]byte{1}, 32)
 	w.Share = bytes.Repeat([]byte{1}, 32)
-	if _, _, err := parseSlot(mustJSON(w), proveFields); err == nil {
+	if _, _, err := parseShareRequest(mustJSON(w), proveFields); err == nil {
 		t.Error("a share in a challenge was accepted")
 	}
-	if _, _, err := parseSlot(mustJSON(w), placeFields); err == nil {
+	if _, _, err := parseShareRequest(mustJSON(w), placeFields); err == nil {
 		t.Error("a nonce beside a share was accepted")
 	}
 }
@@ -245,31 +245,31 @@ func TestProveRequestIsStrict(t *testing.T) {
 // A request to settle names a whole slot, a log index and a possible roster.
 func TestSettleRequestIsStrict(t *testing.T) {
 	t.Parallel()
-	for name, change := range map[string]func(*slotWire){
-		"":                       func(*slotWire) {},
-		"short cluster":          func(w *slotWire) { w.Cluster = w.Cluster[:15] },
-		"zero cluster":           func(w *slotWire) { clear(w.Cluster) },
-		"short set":              func(w *slotWire) { w.Set = w.Set[:15] },
-		"zero set":               func(w *slotWire) { clear(w.Set) },
-		"incarnation 0":          func(w *slotWire) { w.Incarnation = 0 },
-		"no log index":           func(w *slotWire) { w.AsOf = 0 },
-		"no roster":              func(w *slotWire) { w.Members = nil },
-		"only an incarnation":    func(w *slotWire) { w.Members = &Roster{Incarnation: 1} },
-		"only an index":          func(w *slotWire) { w.Members = &Roster{Index: 1} },
-		"members, incarnation 0": func(w *slotWire) { w.Members.Incarnation = 0 },
-		"members, index 0":       func(w *slotWire) { w.Members.Index = 0 },
-		"too many members":       func(w *slotWire) { w.Members.IDs = append(w.Members.IDs, "n") },
-		"long id":                func(w *slotWire) { w.Members.IDs[0] += "n" },
-		"id with a slash":        func(w *slotWire) { w.Members.IDs[0] = "a/b" },
+	for name, change := range map[string]func(*shareRefJSON){
+		"":                       func(*shareRefJSON) {},
+		"short cluster":          func(w *shareRefJSON) { w.Cluster = w.Cluster[:15] },
+		"zero cluster":           func(w *shareRefJSON) { clear(w.Cluster) },
+		"short set":              func(w *shareRefJSON) { w.Set = w.Set[:15] },
+		"zero set":               func(w *shareRefJSON) { clear(w.Set) },
+		"incarnation 0":          func(w *shareRefJSON) { w.Incarnation = 0 },
+		"no log index":           func(w *shareRefJSON) { w.AsOf = 0 },
+		"no roster":              func(w *shareRefJSON) { w.Members = nil },
+		"only an incarnation":    func(w *shareRefJSON) { w.Members = &MemberList{Incarnation: 1} },
+		"only an index":          func(w *shareRefJSON) { w.Members = &MemberList{Index: 1} },
+		"members, incarnation 0": func(w *shareRefJSON) { w.Members.Incarnation = 0 },
+		"members, index 0":       func(w *shareRefJSON) { w.Members.Index = 0 },
+		"too many members":       func(w *shareRefJSON) { w.Members.IDs = append(w.Members.IDs, "n") },
+		"long id":                func(w *shareRefJSON) { w.Members.IDs[0] += "n" },
+		"id with a slash":        func(w *shareRefJSON) { w.Members.IDs[0] = "a/b" },
 	} {
-		w := wireSlot(seal.Slot{Cluster: someSlot.Cluster, Set: someSlot.Set})
-		w.AsOf, w.Members = 1, &Roster{IDs: slices.Repeat([]string{strings.Repeat("n", 64)}, maxMembers), Incarnation: 1, Index: 1}
+		w := shareRefToJSON(seal.ShareRef{Cluster: someSlot.Cluster, Set: someSlot.Set})
+		w.AsOf, w.Members = 1, &MemberList{IDs: slices.Repeat([]string{strings.Repeat("n", 64)}, maxMembers), Incarnation: 1, Index: 1}
 		change(&w)
-		if _, _, _, err := parseSettle(mustJSON(w)); (err == nil) != (name == "") {
+		if _, _, _, err := parseActivate(mustJSON(w)); (err == nil) != (name == "") {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
-	if _, _, _, err := parsePlace(placeRequest(someSlot, bytes.Repeat([]byte{7}, 32), Roster{Index: 1})); err == nil {
+	if _, _, _, err := parsePlace(encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{Index: 1})); err == nil {
 		t.Error("a share with an impossible roster was accepted")
 	}
 }
@@ -280,16 +280,16 @@ func TestStatusIsBoundedAndPrintable(t *testing.T) {
 		"":                    func(*Status) {},
 		"long version":        func(s *Status) { s.Version += "x" },
 		"too many slots":      func(s *Status) { s.Slots = append(s.Slots, s.Slots[0]) },
-		"too many askers":     func(s *Status) { s.Askers = make([]Asking, maxAskers+1) },
+		"too many askers":     func(s *Status) { s.Askers = make([]CallerStats, maxCallers+1) },
 		"control in a member": func(s *Status) { s.Slots[0].Members = []string{"\x1b"} },
 		"impossible slot":     func(s *Status) { s.Slots[0].Index++ },
-		"space in a peer":     func(s *Status) { s.Askers = []Asking{{Peer: " "}} },
-		"control in an op":    func(s *Status) { s.Askers = []Asking{{Op: "\x7f"}} },
+		"space in a peer":     func(s *Status) { s.Askers = []CallerStats{{Peer: " "}} },
+		"control in an op":    func(s *Status) { s.Askers = []CallerStats{{Op: "\x7f"}} },
 	} {
-		s := Status{Version: strings.Repeat("!~", 128), Slots: slices.Repeat([]HeldSlot{{Slot: someSlot}}, 1+maxPending)}
+		s := Status{Version: strings.Repeat("!~", 128), Slots: slices.Repeat([]HeldShare{{ShareRef: someSlot}}, 1+maxPendingShares)}
 		s.Slots[0].Current, s.Slots[0].Index = true, seal.MaxShares
 		change(&s)
-		if got, err := parseStatus(statusAnswer(s)); (err == nil) != (name == "") || err == nil && !reflect.DeepEqual(got.Slots, s.Slots) {
+		if got, err := parseStatus(encodeStatusResponse(s)); (err == nil) != (name == "") || err == nil && !reflect.DeepEqual(got.Slots, s.Slots) {
 			t.Errorf("%q: %v, %v", name, got.Slots, err)
 		}
 	}

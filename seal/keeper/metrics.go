@@ -9,8 +9,8 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// alive never fails: a restart would lose the shares, and helps a Keeper in no state.
-func alive() error { return nil }
+// checkAlive never fails: a restart would lose the shares, and helps a Keeper in no state.
+func checkAlive() error { return nil }
 
 // collector exports the state of a Keeper to Prometheus.
 type collector struct {
@@ -21,12 +21,12 @@ type collector struct {
 
 func (m collector) collect(s metrics.Sink) {
 	const alarm = "1 while this alarm is on; the log says what to do."
-	_, memory := seal.MemoryFault()
+	_, memory := seal.MemoryLockError()
 	s.Gauge("spike_core_info", "Always 1; the release of this Keeper.", 1, "version", version.Release)
-	s.Gauge("spike_keeper_shares", "Shares that this Keeper holds; two while a root key is replaced.", float64(len(m.server.Holds())))
+	s.Gauge("spike_keeper_shares", "Shares that this Keeper holds; two while a root key is replaced.", float64(len(m.server.HeldShares())))
 	s.Gauge("spike_svid_expiry_timestamp_seconds", "When this Keeper's SVID ends.", float64(m.source.Expiry().Unix()))
-	s.Flag("spike_alarm", alarm, m.source.Check(time.Now()) != nil, "kind", "identity-lost")
-	s.Flag("spike_alarm", alarm, m.production && m.source.Development(), "kind", "development-authority")
-	s.Flag("spike_alarm", alarm, memory != nil, "kind", "memory-not-locked")
-	s.Connections("keeper", m.server.connections())
+	s.BoolGauge("spike_alarm", alarm, m.source.Check(time.Now()) != nil, "kind", "identity-lost")
+	s.BoolGauge("spike_alarm", alarm, m.production && m.source.IsDevelopment(), "kind", "development-authority")
+	s.BoolGauge("spike_alarm", alarm, memory != nil, "kind", "memory-not-locked")
+	s.Connections("keeper", m.server.connStats())
 }

@@ -32,7 +32,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			slow, quick := seal.New(seal.Config{Logger: quiet}), seal.New(seal.Config{Logger: quiet})
 			defer slow.Lock()
 			defer quick.Lock()
-			if err := slow.Initialise(t.Context(), l, seal.Split{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+			if err := slow.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 				t.Fatal(err)
 			}
 			before, _ := l.State(t.Context())
@@ -54,14 +54,14 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 			}()
 			for _, k := range keepers[:2] { // a restarted Keeper gets its share again
 				for deadline := time.Now().Add(30 * time.Second); ; {
-					if slots, err := k.Holds(t.Context()); err == nil && len(slots) == 1 {
+					if slots, err := k.ListShares(t.Context()); err == nil && len(slots) == 1 {
 						break
 					} else if time.Now().After(deadline) {
 						t.Fatal(slots, err)
 					}
 				}
 			}
-			if err := quick.Rekey(t.Context(), l, seal.Rekeying{ID: [16]byte{7}, Split: seal.Split{Keepers: keepers[:2], Shares: 2, Threshold: 2}}); err != nil {
+			if err := quick.Rekey(t.Context(), l, seal.RekeyOptions{ID: [16]byte{7}, SplitOptions: seal.SplitOptions{Keepers: keepers[:2], Shares: 2, Threshold: 2}}); err != nil {
 				t.Fatal(err)
 			}
 			close(last.may)
@@ -69,7 +69,7 @@ func TestRefillOvertakenByARekey(t *testing.T) {
 				t.Fatal(err)
 			}
 			after, _ := l.State(t.Context())
-			if reports, err := quick.Inspect(t.Context(), after, keepers); err != nil || seal.Count(reports) != 2 {
+			if reports, err := quick.Inspect(t.Context(), after, keepers); err != nil || seal.CountHealthy(reports) != 2 {
 				t.Fatalf("the new set lost shares: %+v, %v", reports, err)
 			}
 		})
@@ -82,14 +82,14 @@ type waiting struct {
 	may chan struct{}
 }
 
-func (k waiting) Prove(ctx context.Context, slot seal.Slot, nonce [32]byte) ([32]byte, error) {
+func (k waiting) Prove(ctx context.Context, slot seal.ShareRef, nonce [32]byte) ([32]byte, error) {
 	<-k.may
 	return k.Client.Prove(ctx, slot, nonce)
 }
 
-// unsettled is a Keeper that ignores Settle.
+// unsettled is a Keeper that ignores Activate.
 type unsettled struct{ *keeper.Client }
 
-func (unsettled) Settle(context.Context, seal.ClusterRef, [16]byte, uint64) error {
+func (unsettled) Activate(context.Context, seal.ClusterRef, [16]byte, uint64) error {
 	return errors.New("not in time")
 }

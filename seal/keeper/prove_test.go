@@ -41,9 +41,9 @@ func TestProve(t *testing.T) {
 		}
 	}
 	for what, c2 := range map[string]struct {
-		slot seal.Slot
+		slot seal.ShareRef
 		want error
-	}{"another index": {slot(1, 1, 1, 2), seal.ErrOtherSet}, "another set": {slot(1, 1, 9, 1), seal.ErrOtherSet}, "another cluster": {slot(2, 1, 1, 1), seal.ErrForeignSet}} {
+	}{"another index": {slot(1, 1, 1, 2), seal.ErrOtherShareSet}, "another set": {slot(1, 1, 9, 1), seal.ErrOtherShareSet}, "another cluster": {slot(2, 1, 1, 1), seal.ErrOtherCluster}} {
 		if _, err := c.Prove(t.Context(), c2.slot, nonce); !errors.Is(err, c2.want) {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -85,15 +85,15 @@ func TestThrottledAndRemembered(t *testing.T) {
 	}
 	// The answer that there is no share is not limited.
 	for range 30 {
-		if _, err := decent.Fetch(t.Context(), slot(1, 1, 9, 1)); !errors.Is(err, seal.ErrOtherSet) {
+		if _, err := decent.Fetch(t.Context(), slot(1, 1, 9, 1)); !errors.Is(err, seal.ErrOtherShareSet) {
 			t.Fatal(err)
 		}
 	}
 	s, err := decent.Status(t.Context())
-	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.Slots) != 1 || s.Slots[0].Slot != slot(1, 1, 1, 1) {
+	if err != nil || s.Version != version.Release || s.Started.Before(began) || len(s.Slots) != 1 || s.Slots[0].ShareRef != slot(1, 1, 1, 1) {
 		t.Fatalf("%+v, %v", s, err)
 	}
-	found := map[string]keeper.Asking{}
+	found := map[string]keeper.CallerStats{}
 	for _, q := range s.Askers {
 		found[strings.TrimPrefix(q.Peer, "spiffe://spike.ist/spike/nexus/")+" "+q.Op] = q
 	}
@@ -119,7 +119,7 @@ func TestClientsStayWithinTheLimit(t *testing.T) {
 		c := client(t, r, "k", shared)
 		peers.Go(func() {
 			for n := range 24 {
-				if _, err := c.Holds(t.Context()); err != nil {
+				if _, err := c.ListShares(t.Context()); err != nil {
 					t.Errorf("request %d: %v", n, err)
 					return
 				}
@@ -131,7 +131,7 @@ func TestClientsStayWithinTheLimit(t *testing.T) {
 
 // A peer with a previous share set cannot make a Keeper drop the share of the current one. This
 // also holds for a Keeper that has restarted and does not know the old set.
-func TestOldStateCostsNoShare(t *testing.T) {
+func TestStaleStateDropsNoShare(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")
 	nexus := issued(t, a, "/spike/nexus/n", time.Hour)
@@ -142,7 +142,7 @@ func TestOldStateCostsNoShare(t *testing.T) {
 	l := &ledger{state: seal.State{Cluster: seal.ClusterRef{ID: [16]byte{1}, Incarnation: 1}}}
 	old := seal.New(seal.Config{Logger: quiet})
 	defer old.Lock()
-	if err := old.Initialise(t.Context(), l, seal.Split{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+	if err := old.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	before := l.state
@@ -151,7 +151,7 @@ func TestOldStateCostsNoShare(t *testing.T) {
 	keepers[0] = client(t, serve(t, a, "k1", keeper.ServerOptions{}), "k1", nexus)
 	fresh := seal.New(seal.Config{Logger: quiet})
 	defer fresh.Lock()
-	if err := fresh.Initialise(t.Context(), l, seal.Split{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
+	if err := fresh.Initialize(t.Context(), l, seal.SplitOptions{Keepers: keepers, Shares: 3, Threshold: 2}); err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
@@ -159,7 +159,7 @@ func TestOldStateCostsNoShare(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if reports, err := fresh.Inspect(t.Context(), l.state, keepers); err != nil || seal.Count(reports) != 3 {
+	if reports, err := fresh.Inspect(t.Context(), l.state, keepers); err != nil || seal.CountHealthy(reports) != 3 {
 		t.Fatalf("%+v, %v", reports, err)
 	}
 }
@@ -181,7 +181,7 @@ func BenchmarkUnseal(b *testing.B) {
 		return keepers
 	}
 	s := seal.New(seal.Config{Logger: quiet})
-	if err := s.Initialise(context.Background(), l, seal.Split{Keepers: connect(issued(b, a, "/spike/nexus/first", time.Hour)), Shares: 5, Threshold: 3}); err != nil {
+	if err := s.Initialize(context.Background(), l, seal.SplitOptions{Keepers: connect(issued(b, a, "/spike/nexus/first", time.Hour)), Shares: 5, Threshold: 3}); err != nil {
 		b.Fatal(err)
 	}
 	s.Lock()
@@ -214,7 +214,7 @@ func BenchmarkUnseal(b *testing.B) {
 			var wg sync.WaitGroup
 			for _, r := range servers {
 				wg.Go(func() {
-					conn, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"), identity.TLS13(source.Client(func(spiffeid.ID) error { return nil }, "http/1.1")))
+					conn, err := tls.Dial("tcp", strings.TrimPrefix(r.url, "https://"), identity.RequireTLS13(source.Client(func(spiffeid.ID) error { return nil }, "http/1.1")))
 					if err != nil {
 						b.Error(err)
 						return

@@ -62,7 +62,7 @@ func TestRequestOutlivesItsConnection(t *testing.T) {
 		for kept := false; !kept; {
 			idle := make(chan error, 1)
 			traced := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{PutIdleConn: func(err error) { idle <- err }})
-			if _, err := c.Holds(traced); err != nil {
+			if _, err := c.ListShares(traced); err != nil {
 				t.Fatal(err)
 			}
 			kept = len(idle) > 0

@@ -30,14 +30,14 @@ type Trust struct {
 	Bootstrap []spiffeid.TrustDomain // /spike/bootstrap and below
 }
 
-func (t Trust) nexus(id spiffeid.ID) bool {
+func (t Trust) isNexus(id spiffeid.ID) bool {
 	rest, ok := strings.CutPrefix(id.Path(), "/spike/nexus")
-	return ok && member(t.Nexus, id) && (rest == "" || rest[0] == '/' && !strings.Contains(rest[1:], "/"))
+	return ok && isInTrustDomains(t.Nexus, id) && (rest == "" || rest[0] == '/' && !strings.Contains(rest[1:], "/"))
 }
 
-func (t Trust) bootstrap(id spiffeid.ID) bool {
+func (t Trust) isBootstrap(id spiffeid.ID) bool {
 	rest, ok := strings.CutPrefix(id.Path(), "/spike/bootstrap")
-	return ok && member(t.Bootstrap, id) && (rest == "" || rest[0] == '/')
+	return ok && isInTrustDomains(t.Bootstrap, id) && (rest == "" || rest[0] == '/')
 }
 
 // peerName returns the id of a Nexus peer in its cluster, or "" if its identity names none.
@@ -45,7 +45,7 @@ func peerName(id spiffeid.ID) string {
 	return strings.TrimPrefix(strings.TrimPrefix(id.Path(), "/spike/nexus"), "/")
 }
 
-func member(domains []spiffeid.TrustDomain, id spiffeid.ID) bool {
+func isInTrustDomains(domains []spiffeid.TrustDomain, id spiffeid.ID) bool {
 	for _, td := range domains {
 		if id.MemberOf(td) {
 			return true
@@ -54,9 +54,9 @@ func member(domains []spiffeid.TrustDomain, id spiffeid.ID) bool {
 	return false
 }
 
-// admits checks an identity in the TLS handshake.
-func (t Trust) admits(id spiffeid.ID) error {
-	if t.nexus(id) || t.bootstrap(id) {
+// authorize checks an identity in the TLS handshake.
+func (t Trust) authorize(id spiffeid.ID) error {
+	if t.isNexus(id) || t.isBootstrap(id) {
 		return nil
 	}
 	return errors.New("a Keeper talks to Nexus and Bootstrap only")
@@ -72,13 +72,13 @@ type ServerOptions struct {
 
 // Server is a Keeper.
 type Server struct {
-	o       ServerOptions
-	name    string // name in the SVID; set by Serve
-	started time.Time
-	vault   *vault
-	askers  *askers
-	port    atomic.Pointer[connlimit.Gate] // nil before Serve
-	log     *slog.Logger
+	opts     ServerOptions
+	name     string // name in the SVID; set by Serve
+	started  time.Time
+	shares   *shareStore
+	limiters *callerLimiters
+	listener atomic.Pointer[connlimit.Listener] // nil before Serve
+	log      *slog.Logger
 }
 
 // NewServer returns a Keeper without shares.
@@ -89,15 +89,15 @@ func NewServer(o ServerOptions) *Server {
 	if o.Logger == nil {
 		o.Logger = slog.Default()
 	}
-	return &Server{o: o, started: time.Now(), vault: newVault(o.ClusterID), askers: newAskers(time.Now), log: o.Logger}
+	return &Server{opts: o, started: time.Now(), shares: newShareStore(o.ClusterID), limiters: newCallerLimiters(time.Now), log: o.Logger}
 }
 
-// Holds lists the shares that the Keeper holds now.
-func (s *Server) Holds() []HeldSlot { return s.vault.slots() }
+// HeldShares lists the shares that the Keeper holds now.
+func (s *Server) HeldShares() []HeldShare { return s.shares.list() }
 
-// connections returns the state of the Keeper's port.
-func (s *Server) connections() connlimit.Stats {
-	if port := s.port.Load(); port != nil {
+// connStats returns the state of the Keeper's port.
+func (s *Server) connStats() connlimit.Stats {
+	if port := s.listener.Load(); port != nil {
 		return port.Stats()
 	}
 	return connlimit.Stats{}
@@ -115,11 +115,11 @@ const (
 // source's SVID.
 func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Source) error {
 	s.name = strings.TrimPrefix(source.ID().Path(), "/spike/keeper/")
-	config, n := source.Server(s.o.Trust.admits, "http/1.1"), s.o.MaxConnections
+	config, n := source.Server(s.opts.Trust.authorize, "http/1.1"), s.opts.MaxConnections
 	// Peers have places of their own, so that Bootstrap cannot keep a peer from its share.
-	port := connlimit.New(l, connlimit.Config{TLS: config, Caller: s.holder, Reserved: connlimit.Limits{All: n, Each: max(1, n/4)},
-		Places: connlimit.Limits{All: max(1, n/8), Each: max(1, n/16)}, Handshake: headerTimeout, Changed: source.Changed, Logger: s.log})
-	s.port.Store(port)
+	port := connlimit.New(l, connlimit.Config{TLS: config, Identify: s.identifyCaller, ReservedLimits: connlimit.Limits{Total: n, PerIdentity: max(1, n/4)},
+		Limits: connlimit.Limits{Total: max(1, n/8), PerIdentity: max(1, n/16)}, HandshakeTimeout: headerTimeout, TrustChanged: source.Changed, Logger: s.log})
+	s.listener.Store(port)
 	h := &http.Server{
 		Handler:           s,
 		TLSConfig:         config,
@@ -134,7 +134,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 		Protocols: new(http.Protocols),
 	}
 	h.Protocols.SetHTTP1(true)
-	defer s.vault.wipe()
+	defer s.shares.wipe()
 	failed := make(chan error, 1)
 	go func() { failed <- h.Serve(port) }()
 	select {
@@ -151,10 +151,10 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 	return nil
 }
 
-// holder returns the identity that a connection counts for. Peers have reserved places.
-func (s *Server) holder(state tls.ConnectionState) (who string, reserved bool, err error) {
+// identifyCaller returns the identity that a connection counts for. Peers have reserved places.
+func (s *Server) identifyCaller(state tls.ConnectionState) (who string, reserved bool, err error) {
 	id, err := identity.PeerID(state)
-	return id.String(), s.o.Trust.nexus(id), err
+	return id.String(), s.opts.Trust.isNexus(id), err
 }
 
 // ServeHTTP answers one request. The connection must use TLS with Serve's configuration.
@@ -166,72 +166,72 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	head.Set("Expires", "0")
 
 	if r.TLS == nil {
-		answerError(w, http.StatusUnauthorized, codeUnauthorised)
+		writeError(w, http.StatusUnauthorized, codeUnauthorized)
 		return
 	}
 	id, err := identity.PeerID(*r.TLS)
 	if err != nil {
-		code := codeUnauthorised
+		code := codeUnauthorized
 		if errors.Is(err, identity.ErrExpired) { // usual for a connection that is kept
-			code = codeSVIDEnded
+			code = codeSVIDExpired
 		} else {
 			s.log.Warn("refused a request without a valid identity", "error", err)
 		}
 		head.Set("Connection", "close")
-		answerError(w, http.StatusUnauthorized, code)
+		writeError(w, http.StatusUnauthorized, code)
 		return
 	}
 	route := r.URL.Path
-	if operations[route] == "" || r.Method != http.MethodPost || r.URL.Query().Get("action") != "" {
-		answerError(w, http.StatusBadRequest, codeBadRequest)
+	if operationNames[route] == "" || r.Method != http.MethodPost || r.URL.Query().Get("action") != "" {
+		writeError(w, http.StatusBadRequest, codeBadRequest)
 		return
 	}
-	if route != routeContribute && route != routeShard && !s.o.Trust.nexus(id) {
+	if route != routeContribute && route != routeShard && !s.opts.Trust.isNexus(id) {
 		s.log.Warn("refused", "peer", id.String(), "route", route)
-		answerError(w, http.StatusForbidden, codeUnauthorised)
+		writeError(w, http.StatusForbidden, codeUnauthorized)
 		return
 	}
-	if ok, first := s.askers.admit(id.String(), route); !ok {
-		s.refused(id, route, first)
+	if ok, first := s.limiters.allowRequest(id.String(), route); !ok {
+		s.logThrottled(id, route, first)
 		head.Set("Retry-After", "1")
-		answerError(w, http.StatusTooManyRequests, codeThrottled)
+		writeError(w, http.StatusTooManyRequests, codeThrottled)
 		return
 	}
-	body, err := readAll(http.MaxBytesReader(w, r.Body, maxBody), maxBody)
+	body, err := readLimited(http.MaxBytesReader(w, r.Body, maxRequestBytes), maxRequestBytes)
 	defer locked.Wipe(body)
 	if err != nil {
-		answerError(w, http.StatusBadRequest, codeBadRequest)
+		writeError(w, http.StatusBadRequest, codeBadRequest)
 		return
 	}
 	switch route {
 	case routeContribute:
-		s.contribute(w, id, body)
+		s.handleContribute(w, id, body)
 	case routeShard:
-		s.shard(w, id, body)
+		s.handleShard(w, id, body)
 	default:
-		s.native(w, route, id, body)
+		s.handleNative(w, route, id, body)
 	}
 }
 
-// give returns nil if the identity may have a share now, or ErrThrottled.
-func (s *Server) give(id spiffeid.ID, route string) error {
-	ok, first := s.askers.give(id.String(), route)
+// allowShare returns nil if the identity may have a share now, or ErrThrottled.
+func (s *Server) allowShare(id spiffeid.ID, route string) error {
+	ok, first := s.limiters.allowShare(id.String(), route)
 	if ok {
 		return nil
 	}
-	s.refused(id, route, first)
+	s.logThrottled(id, route, first)
 	return seal.ErrThrottled
 }
 
-func (s *Server) refused(id spiffeid.ID, route string, first bool) {
+func (s *Server) logThrottled(id spiffeid.ID, route string, first bool) {
 	if first {
-		s.log.Warn("this identity asks too often; its requests are refused until it asks less", "peer", id.String(), "op", operations[route])
+		s.log.Warn("this identity asks too often; its requests are refused until it asks less", "peer", id.String(), "op", operationNames[route])
 	}
 }
 
-// readAll reads at most limit bytes, and fails if there are more. It reads into one buffer, so the
+// readLimited reads at most limit bytes, and fails if there are more. It reads into one buffer, so the
 // caller wipes every copy by wiping the result.
-func readAll(r io.Reader, limit int) ([]byte, error) {
+func readLimited(r io.Reader, limit int) ([]byte, error) {
 	b := make([]byte, limit+1)
 	n, err := io.ReadFull(r, b)
 	switch {
@@ -243,125 +243,125 @@ func readAll(r io.Reader, limit int) ([]byte, error) {
 	return b[:n], err
 }
 
-// contribute handles SPIKE's route for a bare share.
-func (s *Server) contribute(w http.ResponseWriter, id spiffeid.ID, body []byte) {
+// handleContribute handles SPIKE's route for a bare share.
+func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []byte) {
 	share, err := parseContribution(body)
 	if err != nil {
-		answerError(w, http.StatusBadRequest, codeBadRequest)
+		writeError(w, http.StatusBadRequest, codeBadRequest)
 		return
 	}
-	s.vault.contribute(share)
+	s.shares.storeContribution(share)
 	locked.Wipe(share)
 	s.log.Info("took a bare contribution, which unsealing does not use", "peer", id.String())
-	answer(w, http.StatusOK, []byte("{}"))
+	writeResponse(w, http.StatusOK, []byte("{}"))
 }
 
-// shard handles SPIKE's route that returns the bare share.
-func (s *Server) shard(w http.ResponseWriter, id spiffeid.ID, body []byte) {
-	refuse := func(status int, code string) { answer(w, status, []byte(`{"shard":null,"Err":"`+code+`"}`)) }
+// handleShard handles SPIKE's route that returns the bare share.
+func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte) {
+	refuse := func(status int, code string) { writeResponse(w, status, []byte(`{"shard":null,"Err":"`+code+`"}`)) }
 	if parseEmpty(body, false) != nil {
 		refuse(http.StatusBadRequest, codeBadRequest)
 		return
 	}
-	if !s.o.Trust.nexus(id) {
+	if !s.opts.Trust.isNexus(id) {
 		s.log.Warn("refused", "peer", id.String(), "route", routeShard)
-		refuse(http.StatusUnauthorized, codeUnauthorised)
+		refuse(http.StatusUnauthorized, codeUnauthorized)
 		return
 	}
 	out := make([]byte, 0, 256)
 	var err error
-	if !s.vault.contribution(peerName(id), func(share []byte) {
-		if err = s.give(id, routeShard); err == nil {
-			out = shardAnswer(out, share)
+	if !s.shares.withContribution(peerName(id), func(share []byte) {
+		if err = s.allowShare(id, routeShard); err == nil {
+			out = appendShardResponse(out, share)
 		}
 	}) {
 		refuse(http.StatusBadRequest, codeBadRequest)
 		return
 	}
 	if err != nil {
-		status, text := code(err)
+		status, text := errorToCode(err)
 		refuse(status, text)
 		return
 	}
 	defer locked.Wipe(out)
-	answer(w, http.StatusOK, out)
+	writeResponse(w, http.StatusOK, out)
 }
 
-// native handles the routes that SPIKE does not have.
-func (s *Server) native(w http.ResponseWriter, route string, id spiffeid.ID, body []byte) {
+// handleNative handles the routes that SPIKE does not have.
+func (s *Server) handleNative(w http.ResponseWriter, route string, id spiffeid.ID, body []byte) {
 	out, peer := []byte("{}"), peerName(id)
 	var err error
 	switch route {
 	case routePlace:
-		var slot seal.Slot
+		var slot seal.ShareRef
 		var share []byte
-		var roster Roster
+		var roster MemberList
 		if slot, share, roster, err = parsePlace(body); err == nil {
 			failpoint.Hit(failpoint.KeeperPlaceBefore)
-			err = s.vault.place(peer, slot, share, roster)
+			err = s.shares.place(peer, slot, share, roster)
 			failpoint.Hit(failpoint.KeeperPlaceAfter)
 			locked.Wipe(share)
-			s.note("place", id, slot, err)
+			s.logOperation("place", id, slot, err)
 		}
 	case routeFetch:
-		var slot seal.Slot
-		if slot, _, err = parseSlot(body, fetchFields); err == nil {
+		var slot seal.ShareRef
+		if slot, _, err = parseShareRequest(body, fetchFields); err == nil {
 			out = make([]byte, 0, 128)
 			failpoint.Hit(failpoint.KeeperFetchBefore)
-			err = s.vault.fetch(peer, slot, func(share []byte) error {
-				err := s.give(id, routeFetch)
+			err = s.shares.fetch(peer, slot, func(share []byte) error {
+				err := s.allowShare(id, routeFetch)
 				if err == nil {
-					out = fetchAnswer(out, share)
+					out = appendFetchResponse(out, share)
 				}
 				return err
 			})
 			if !errors.Is(err, seal.ErrThrottled) { // refused logs these, and not each one
-				s.note("fetch", id, slot, err)
+				s.logOperation("fetch", id, slot, err)
 			}
 		}
-	case routeSettle:
-		var slot seal.Slot
+	case routeActivate:
+		var slot seal.ShareRef
 		var asOf uint64
-		var roster Roster
-		if slot, asOf, roster, err = parseSettle(body); err == nil {
+		var roster MemberList
+		if slot, asOf, roster, err = parseActivate(body); err == nil {
 			failpoint.Hit(failpoint.KeeperSettleBefore)
-			err = s.vault.settle(peer, slot.Cluster, slot.Set, asOf, roster)
+			err = s.shares.activate(peer, slot.Cluster, slot.Set, asOf, roster)
 			failpoint.Hit(failpoint.KeeperSettleAfter)
-			s.note("settle", id, slot, err)
+			s.logOperation("settle", id, slot, err)
 		}
 	case routeProve:
-		var slot seal.Slot
+		var slot seal.ShareRef
 		var nonce []byte
-		if slot, nonce, err = parseSlot(body, proveFields); err == nil {
+		if slot, nonce, err = parseShareRequest(body, proveFields); err == nil {
 			var proof [32]byte
-			if proof, err = s.vault.prove(peer, slot, s.name, [32]byte(nonce)); err == nil {
-				out = proofAnswer(proof)
+			if proof, err = s.shares.prove(peer, slot, s.name, [32]byte(nonce)); err == nil {
+				out = encodeProofResponse(proof)
 			}
 		}
-	case routeHolds:
+	case routeListShares:
 		if err = parseEmpty(body, true); err == nil {
-			out = holdsAnswer(s.vault.slots())
+			out = encodeListSharesResponse(s.shares.list())
 		}
 	case routeStatus:
 		if err = parseEmpty(body, true); err == nil {
-			out = statusAnswer(Status{version.Release, s.started, s.vault.slots(), s.askers.list()})
+			out = encodeStatusResponse(Status{version.Release, s.started, s.shares.list(), s.limiters.list()})
 		}
 	}
 	if err != nil {
-		status, text := code(err)
-		answerError(w, status, text)
+		status, text := errorToCode(err)
+		writeError(w, status, text)
 		return
 	}
-	answer(w, http.StatusOK, out)
+	writeResponse(w, http.StatusOK, out)
 	locked.Wipe(out)
 }
 
-// note logs an operation, its client and the slot of the share, never the share.
-func (s *Server) note(what string, id spiffeid.ID, slot seal.Slot, err error) {
+// logOperation logs an operation, its client and the slot of the share, never the share.
+func (s *Server) logOperation(what string, id spiffeid.ID, slot seal.ShareRef, err error) {
 	args := []any{"op", what, "peer", id.String(), "cluster", slot.Cluster.String(), "set", fmt.Sprintf("%x", slot.Set), "index", slot.Index}
 	if errors.Is(err, seal.ErrNotMember) {
 		var members []string
-		for _, h := range s.vault.slots() {
+		for _, h := range s.shares.list() {
 			members = append(members, h.Members...)
 		}
 		slices.Sort(members)
@@ -374,11 +374,11 @@ func (s *Server) note(what string, id spiffeid.ID, slot seal.Slot, err error) {
 	s.log.Info("share operation", args...)
 }
 
-func answer(w http.ResponseWriter, status int, body []byte) {
+func writeResponse(w http.ResponseWriter, status int, body []byte) {
 	w.WriteHeader(status)
 	_, _ = w.Write(body) // a failure means that the peer has disconnected
 }
 
-func answerError(w http.ResponseWriter, status int, code string) {
-	answer(w, status, []byte(`{"err":"`+code+`"}`))
+func writeError(w http.ResponseWriter, status int, code string) {
+	writeResponse(w, status, []byte(`{"err":"`+code+`"}`))
 }

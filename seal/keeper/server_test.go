@@ -39,7 +39,7 @@ func handshake(path string) *tls.ConnectionState {
 func keylessSource() *identity.Source {
 	chain := handshake("/spike/keeper/k").PeerCertificates
 	chain[0].Issuer.Organization = []string{identity.DevelopmentAuthority}
-	return identity.New(&x509svid.SVID{ID: spiffeid.RequireFromURI(chain[0].URIs[0]), Certificates: chain}, x509bundle.NewSet())
+	return identity.NewSource(&x509svid.SVID{ID: spiffeid.RequireFromURI(chain[0].URIs[0]), Certificates: chain}, x509bundle.NewSet())
 }
 
 // offline is a Keeper without a network. Its clock stands still.
@@ -51,8 +51,8 @@ type offline struct {
 func newOffline(t *testing.T) *offline {
 	k := new(offline)
 	k.Server = NewServer(ServerOptions{Trust: Trust{ourDomains, ourDomains}, Logger: slog.New(slog.NewTextHandler(&k.logged, nil))})
-	k.askers = newAskers((&hands{time.Unix(1000, 0)}).now)
-	t.Cleanup(k.vault.wipe)
+	k.limiters = newCallerLimiters((&fakeClock{time.Unix(1000, 0)}).now)
+	t.Cleanup(k.shares.wipe)
 	return k
 }
 
@@ -70,11 +70,11 @@ func (k *offline) post(peer, route string, body []byte) *httptest.ResponseRecord
 // Each step has its status and at most one line in the log. It wipes the shares that it replaces or
 // refuses.
 func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
-	k, bare := newOffline(t), shardAnswer(nil, canary)
-	watch := locked.NewWatch(canary[:31], bare)
+	k, bare := newOffline(t), appendShardResponse(nil, canary)
+	watch := locked.NewWipeCounter(canary[:31], bare)
 	defer watch.Stop()
-	fetch, empty := mustJSON(wireSlot(someSlot)), []byte("{}")
-	place := placeRequest(someSlot, canary, Roster{IDs: []string{"a", "b"}, Incarnation: 1, Index: 1})
+	fetch, empty := mustJSON(shareRefToJSON(someSlot)), []byte("{}")
+	place := encodePlaceRequest(someSlot, canary, MemberList{IDs: []string{"a", "b"}, Incarnation: 1, Index: 1})
 	edit := func(b []byte, old, with string) []byte { return bytes.Replace(b, []byte(old), []byte(with), 1) }
 	settle := edit(fetch, `"index":5`, `"as_of":1,"members":{}`)
 	for i, c := range []struct {
@@ -85,15 +85,15 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		logged      string
 	}{
 		{"a", routeFetch, fetch, 404, 0, `WARN msg="refused a share operation" op=fetch`},
-		{"a", routePlace, placeRequest(someSlot, canary, Roster{Index: 1}), 400, 1, ""},
+		{"a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{Index: 1}), 400, 1, ""},
 		{"a", routePlace, place, 200, 1, `INFO msg="share operation" op=place peer=spiffe://spike.ist/spike/nexus/a`},
 		{"a", routePlace, place, 200, 1, "op=place"},
-		{"a", routePlace, placeRequest(someSlot, bytes.Repeat([]byte{7}, 32), Roster{}), 200, 1, "op=place"},
+		{"a", routePlace, encodePlaceRequest(someSlot, bytes.Repeat([]byte{7}, 32), MemberList{}), 200, 1, "op=place"},
 		{"a", routePlace, place, 200, 1, "op=place"},
 		{"c", routePlace, edit(place, `"index":5`, `"index":6`), 403, 1, "index=6 members=a,b reason="},
-		{"a", routeSettle, edit(settle, `"as_of":1`, `"as_of":0`), 400, 0, ""},
-		{"a", routeSettle, edit(settle, `{}`, `null`), 400, 0, ""},
-		{"a", routeSettle, settle, 200, 0, "op=settle"},
+		{"a", routeActivate, edit(settle, `"as_of":1`, `"as_of":0`), 400, 0, ""},
+		{"a", routeActivate, edit(settle, `{}`, `null`), 400, 0, ""},
+		{"a", routeActivate, settle, 200, 0, "op=settle"},
 		{"b", routeFetch, fetch, 200, 0, fmt.Sprintf("cluster=%s set=%x index=5\n", someSlot.Cluster, someSlot.Set)},
 		{"b", routeFetch, edit(fetch, `:5`, `:6`), 409, 0, "another share set"},
 		{"b", routeFetch, edit(fetch, `:3`, `:2`), 409, 0, "higher incarnation"},
@@ -137,7 +137,7 @@ func TestRequestsNeedAnIdentityAndPost(t *testing.T) {
 		{new(tls.ConnectionState), http.MethodPost, 401, "close"},
 		{handshake("/spike/nexus"), http.MethodGet, 400, ""},
 	} {
-		if w := k.send(c.from, c.method, routeHolds, []byte("{}")); w.Code != c.status || w.Header().Get("Connection") != c.connection {
+		if w := k.send(c.from, c.method, routeListShares, []byte("{}")); w.Code != c.status || w.Header().Get("Connection") != c.connection {
 			t.Errorf("%d: %d, %v", i, w.Code, w.Header())
 		}
 	}
@@ -151,16 +151,16 @@ func TestRolesHaveTheirOwnTrustDomains(t *testing.T) {
 		"spike.ist/spike/nexus": true, "spike.ist/spike/bootstrap": false,
 		"other.ist/spike/nexus": false, "other.ist/spike/bootstrap": true,
 	} {
-		if err := s.o.Trust.admits(spiffeid.RequireFromString("spiffe://" + id)); (err == nil) != want {
+		if err := s.opts.Trust.authorize(spiffeid.RequireFromString("spiffe://" + id)); (err == nil) != want {
 			t.Errorf("%s: %v", id, err)
 		}
 	}
 	for path, want := range map[string]bool{"/spike/nexus": true, "/spike/bootstrap": false} {
-		if _, reserved, err := s.holder(*handshake(path)); reserved != want || err != nil {
+		if _, reserved, err := s.identifyCaller(*handshake(path)); reserved != want || err != nil {
 			t.Errorf("%s: reserved %t, %v", path, reserved, err)
 		}
 	}
-	if _, _, err := s.holder(tls.ConnectionState{}); err == nil {
+	if _, _, err := s.identifyCaller(tls.ConnectionState{}); err == nil {
 		t.Error("an anonymous connection has a place")
 	}
 }
@@ -168,15 +168,15 @@ func TestRolesHaveTheirOwnTrustDomains(t *testing.T) {
 func TestThrottlingIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	k := newOffline(t)
-	k.post("a", routePlace, placeRequest(someSlot, canary, Roster{}))
-	k.vault.contribute(canary)
+	k.post("a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{}))
+	k.shares.storeContribution(canary)
 	for route, c := range map[string]struct {
 		body  []byte
-		limit pace
+		limit rateLimit
 	}{
-		routeFetch: {mustJSON(wireSlot(someSlot)), shareLimit},
-		routeShard: {[]byte("{}"), shareLimit},
-		routeHolds: {[]byte("{}"), requestLimit},
+		routeFetch:      {mustJSON(shareRefToJSON(someSlot)), shareLimit},
+		routeShard:      {[]byte("{}"), shareLimit},
+		routeListShares: {[]byte("{}"), requestLimit},
 	} {
 		for range c.limit.burst {
 			k.post("a", route, c.body)
@@ -226,7 +226,7 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 		if _, ok := got["memory-not-locked"]; !ok {
 			t.Error("no alarm for memory")
 		}
-		k.post("a", routePlace, placeRequest(someSlot, canary, Roster{}))
+		k.post("a", routePlace, encodePlaceRequest(someSlot, canary, MemberList{}))
 	}
 }
 
@@ -235,11 +235,11 @@ func TestSettingsReachTheServer(t *testing.T) {
 	for bootstrap, want := range map[string]string{"": "{[a b] [a b]}", "c": "{[a b] [c]}"} {
 		o, err := Config{TrustDomains: []string{"a, b"}, BootstrapTrustDomains: []string{bootstrap},
 			ClusterID: "07000000-0000-0000-0000-000000000000", MaxConnections: 1}.serverOptions()
-		if o = NewServer(o).o; err != nil || fmt.Sprint(o.Trust) != want || o.ClusterID != [16]byte{7} || o.MaxConnections != 1 {
+		if o = NewServer(o).opts; err != nil || fmt.Sprint(o.Trust) != want || o.ClusterID != [16]byte{7} || o.MaxConnections != 1 {
 			t.Errorf("%+v, %v", o, err)
 		}
 	}
-	if o := NewServer(ServerOptions{}).o; o.MaxConnections == 0 || o.Logger == nil {
+	if o := NewServer(ServerOptions{}).opts; o.MaxConnections == 0 || o.Logger == nil {
 		t.Errorf("no defaults: %+v", o)
 	}
 	for want, c := range map[string]Config{

@@ -22,7 +22,7 @@ func TestCopiesOfSharesAreWiped(t *testing.T) {
 	secret := share(0x5a)
 	text := base64.StdEncoding.EncodeToString(secret)
 	numbers := strings.TrimSuffix(strings.Repeat("90,", len(secret)), ",")
-	watch := locked.NewWatch(secret, []byte(text), []byte(numbers))
+	watch := locked.NewWipeCounter(secret, []byte(text), []byte(numbers))
 	defer watch.Stop()
 	at := slot(1, 1, 1, 1)
 	post := func(path, body string, want int) func() error {

@@ -1,4 +1,4 @@
 package recoveryfile
 
-// PassphraseOf is Passphrase with a smaller work factor, so that tests are fast.
-var PassphraseOf = passphraseOf
+// PassphraseOf is NewPassphraseRecipient with a smaller work factor, so that tests are fast.
+var PassphraseOf = newScryptRecipient

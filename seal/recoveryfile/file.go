@@ -51,11 +51,11 @@ const (
 var (
 	// ErrFormat means that the input is not a complete recovery file.
 	ErrFormat = errors.New("this is not a whole recovery file of SPIKE HA")
-	// ErrIdentity means that none of the identities, or not this passphrase, opens the file.
-	ErrIdentity = errors.New("the recovery file is not for this identity or passphrase")
-	// ErrDamaged means that the encrypted part was altered, or that it contradicts the header or
+	// ErrWrongIdentity means that none of the identities, or not this passphrase, opens the file.
+	ErrWrongIdentity = errors.New("the recovery file is not for this identity or passphrase")
+	// ErrCorrupt means that the encrypted part was altered, or that it contradicts the header or
 	// itself.
-	ErrDamaged = errors.New("the recovery file was altered or damaged")
+	ErrCorrupt = errors.New("the recovery file was altered or damaged")
 )
 
 // Header describes the share in a file. Nothing in it is secret.
@@ -76,12 +76,12 @@ func (h Header) String() string {
 		title, h.Cluster.ID, h.Cluster.Incarnation, h.Set, h.Index, h.Shares, h.Threshold, h.Fingerprint, h.Created.UTC().Format(time.RFC3339), h.For)
 }
 
-// Name returns the usual name of the file.
-func (h Header) Name() string {
+// FileName returns the usual name of the file.
+func (h Header) FileName() string {
 	return fmt.Sprintf("spike-ha-recovery-%x-share-%d-of-%d.age", h.Set[:4], h.Index, h.Shares)
 }
 
-var headerForm = regexp.MustCompile(`^` + title + `
+var headerPattern = regexp.MustCompile(`^` + title + `
 cluster: ([0-9a-f]{32})
 incarnation: ([1-9][0-9]{0,19})
 share-set: ([0-9a-f]{32})
@@ -92,7 +92,7 @@ for: ([!-~][ -~]{0,127})
 `)
 
 func parseHeader(text string) (h Header, rest string, err error) {
-	m := headerForm.FindStringSubmatch(text)
+	m := headerPattern.FindStringSubmatch(text)
 	if m == nil {
 		return h, "", ErrFormat
 	}
@@ -104,7 +104,7 @@ func parseHeader(text string) (h Header, rest string, err error) {
 		}
 		return n
 	}
-	hex.Decode(h.Cluster.ID[:], []byte(m[1])) // cannot fail: headerForm accepts only digits here
+	hex.Decode(h.Cluster.ID[:], []byte(m[1])) // cannot fail: headerPattern accepts only digits here
 	h.Cluster.Incarnation = number(m[2], 1<<64-1)
 	hex.Decode(h.Set[:], []byte(m[3]))
 	h.Index, h.Shares, h.Threshold = int(number(m[4], seal.MaxShares)), int(number(m[5], seal.MaxShares)), int(number(m[6], seal.MaxShares))
@@ -165,14 +165,14 @@ func Parse(b []byte) (*File, error) {
 	return &File{h, rest[1:]}, nil
 }
 
-// Open decrypts the share. The caller wipes it. Errors: ErrIdentity, ErrDamaged.
+// Open decrypts the share. The caller wipes it. Errors: ErrWrongIdentity, ErrCorrupt.
 func (f *File) Open(identities ...age.Identity) ([]byte, error) {
 	plain, err := age.Decrypt(armor.NewReader(strings.NewReader(f.armored)), identities...)
 	if none := new(age.NoIdentityMatchError); errors.As(err, &none) {
-		return nil, ErrIdentity
+		return nil, ErrWrongIdentity
 	}
 	if err != nil {
-		return nil, ErrDamaged
+		return nil, ErrCorrupt
 	}
 	outer := f.Header.String()
 	inside := make([]byte, len(outer)+len("secret: \n")+2*shareSize+1)
@@ -180,13 +180,13 @@ func (f *File) Open(identities ...age.Identity) ([]byte, error) {
 	n, err := io.ReadFull(plain, inside)
 	// Exactly the expected length, and authenticated to the end.
 	if !errors.Is(err, io.ErrUnexpectedEOF) || n != len(inside)-1 {
-		return nil, ErrDamaged
+		return nil, ErrCorrupt
 	}
 	digits, ok := bytes.CutPrefix(inside[:n-1], []byte(outer+"secret: "))
 	share := make([]byte, shareSize)
 	if _, err := hex.Decode(share, digits); !ok || inside[n-1] != '\n' || err != nil || seal.ShareFingerprint(f.Set, f.Index, share) != f.Fingerprint {
 		clear(share)
-		return nil, ErrDamaged
+		return nil, ErrCorrupt
 	}
 	return share, nil
 }

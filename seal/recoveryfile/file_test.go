@@ -71,8 +71,8 @@ func TestFileOfEachKind(t *testing.T) {
 		if file.Header != want {
 			t.Errorf("%s: header %+v, want %+v", name, file.Header, want)
 		}
-		if file.ForPassphrase() != (name == "passphrase") {
-			t.Errorf("%s: for a passphrase: %v", name, file.ForPassphrase())
+		if file.IsPassphraseProtected() != (name == "passphrase") {
+			t.Errorf("%s: for a passphrase: %v", name, file.IsPassphraseProtected())
 		}
 		if got := must[[]byte](t)(file.Open(h.identity)); !bytes.Equal(got, share()) {
 			t.Errorf("%s: another share came out", name)
@@ -81,7 +81,7 @@ func TestFileOfEachKind(t *testing.T) {
 			if other == name {
 				continue
 			}
-			if _, err := file.Open(o.identity); !errors.Is(err, recoveryfile.ErrIdentity) {
+			if _, err := file.Open(o.identity); !errors.Is(err, recoveryfile.ErrWrongIdentity) {
 				t.Errorf("%s with the identity of %s: %v", name, other, err)
 			}
 		}
@@ -120,7 +120,7 @@ func TestAlteredFilesAreRefused(t *testing.T) {
 		switch {
 		case err == nil && (!bytes.Equal(got, share()) || file.Header != original):
 			t.Fatalf("an altered file was believed: %+v", file.Header)
-		case err != nil && !errors.Is(err, recoveryfile.ErrDamaged) && !errors.Is(err, recoveryfile.ErrIdentity):
+		case err != nil && !errors.Is(err, recoveryfile.ErrCorrupt) && !errors.Is(err, recoveryfile.ErrWrongIdentity):
 			t.Fatalf("another error: %v", err)
 		}
 	})
@@ -133,7 +133,7 @@ func TestEditedHeader(t *testing.T) {
 	raw := string(must[[]byte](t)(recoveryfile.Write(header(), share(), h.to)))
 	for from, to := range map[string]string{"share: 2 of": "share: 3 of", "incarnation: 7": "incarnation: 8", "cluster: 01": "cluster: 02", ", 3 needed": ", 2 needed"} {
 		file := must[*recoveryfile.File](t)(recoveryfile.Parse([]byte(strings.Replace(raw, from, to, 1))))
-		if _, err := file.Open(h.identity); !errors.Is(err, recoveryfile.ErrDamaged) {
+		if _, err := file.Open(h.identity); !errors.Is(err, recoveryfile.ErrCorrupt) {
 			t.Errorf("%s: %v", to, err)
 		}
 	}
@@ -154,11 +154,11 @@ func TestRecipients(t *testing.T) {
 	t.Parallel()
 	pq := must[*age.HybridIdentity](t)(age.GenerateHybridIdentity())
 	for _, bad := range []string{"", "age1", "age1pq1", "AGE-SECRET-KEY-1", "ssh-ed25519 AAAA", "age1\n", pq.Recipient().String()[:200], strings.Repeat("a", 5000), pq.String()} {
-		if _, err := recoveryfile.ParseRecipient(bad); !errors.Is(err, recoveryfile.ErrRecipient) {
+		if _, err := recoveryfile.ParseRecipient(bad); !errors.Is(err, recoveryfile.ErrInvalidRecipient) {
 			t.Errorf("%.20q: %v", bad, err)
 		}
 	}
-	if _, err := recoveryfile.Passphrase("too short"); err == nil || strings.Contains(err.Error(), "too short") {
+	if _, err := recoveryfile.NewPassphraseRecipient("too short"); err == nil || strings.Contains(err.Error(), "too short") {
 		t.Errorf("a short passphrase: %v", err)
 	}
 	for index, h := range map[int]recoveryfile.Header{0: header(), 6: header(), 300: header()} {

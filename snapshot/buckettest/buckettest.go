@@ -105,7 +105,7 @@ func Run(t *testing.T, b snapshot.Bucket) {
 	for _, bad := range []string{"", "/", "/a", "a/", "a//b", "../x", "a/../b", "a/.", ".hidden", "a/.b", "a b", "a\x00", "a\n", "ä", "a?b", "a%2fb", "a\\b", strings.Repeat("a", 1025)} {
 		_, _, openErr := b.Open(ctx, bad)
 		for what, err := range map[string]error{"created": put(bad, "x"), "opened": openErr, "deleted": b.Delete(ctx, bad)} {
-			if !errors.Is(err, snapshot.ErrName) {
+			if !errors.Is(err, snapshot.ErrInvalidName) {
 				t.Errorf("%.20q is %s: %v", bad, what, err)
 			}
 		}

@@ -14,33 +14,33 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// denied is a refusal because of missing rights.
-type denied struct{ code string }
+// deniedError is a refusal because of missing rights.
+type deniedError struct{ code string }
 
-func (e denied) Error() string { return fmt.Sprintf("%v (%s)", snapshot.ErrForbidden, e.code) }
-func (e denied) Unwrap() error { return snapshot.ErrForbidden }
+func (e deniedError) Error() string { return fmt.Sprintf("%v (%s)", snapshot.ErrForbidden, e.code) }
+func (e deniedError) Unwrap() error { return snapshot.ErrForbidden }
 
-// accessDenied reports whether the store knows the credentials but does not allow this request.
-func accessDenied(err error) bool {
-	var d denied
+// isAccessDenied reports whether the store knows the credentials but does not allow this request.
+func isAccessDenied(err error) bool {
+	var d deniedError
 	return errors.As(err, &d) && (d.code == "AccessDenied" || d.code == "AllAccessDisabled" || d.code == "Forbidden")
 }
 
-// lockedSays reports whether the store refused because of an object lock and said so, as AWS does.
-func lockedSays(err error) bool {
+// isObjectLockError reports whether the store refused because of an object lock and said so, as AWS does.
+func isObjectLockError(err error) bool {
 	var api smithy.APIError
 	return errors.As(err, &api) && strings.Contains(strings.ToLower(api.ErrorMessage()), "object lock")
 }
 
-// unknownRequest reports whether the store does not support the request.
-func unknownRequest(err error) bool {
+// isNotImplemented reports whether the store does not support the request.
+func isNotImplemented(err error) bool {
 	var api smithy.APIError
 	var response *awshttp.ResponseError
 	return errors.As(err, &api) && api.ErrorCode() == "NotImplemented" || errors.As(err, &response) && response.HTTPStatusCode() == http.StatusNotImplemented
 }
 
-// failure translates an error of the SDK into one of package snapshot.
-func (b *Bucket) failure(ctx context.Context, err error) error {
+// translateError translates an error of the SDK into one of package snapshot.
+func (b *Bucket) translateError(ctx context.Context, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -67,13 +67,13 @@ func (b *Bucket) failure(ctx context.Context, err error) error {
 		return snapshot.ErrExists
 	case code == "RequestTimeTooSkewed":
 		return fmt.Errorf("%w: the clocks of the store and of this machine differ by more than it accepts", snapshot.ErrForbidden)
-	case unknownRequest(err):
+	case isNotImplemented(err):
 		return fmt.Errorf("%w: the store does not know this request; try conditional=false in the bucket's address", snapshot.ErrForbidden)
 	case status == http.StatusForbidden, status == http.StatusUnauthorized, strings.Contains(err.Error(), "failed to refresh cached credentials"), strings.Contains(err.Error(), "get credentials"):
 		if code == "" {
 			code = "no credentials"
 		}
-		return denied{code}
+		return deniedError{code}
 	}
 	return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, err)
 }

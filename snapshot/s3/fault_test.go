@@ -55,8 +55,8 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 		{s3server.ResetAfter, 0, []error{snapshot.ErrUnavailable}, true},
 		{s3server.FailedAfter, 1, []error{snapshot.ErrExists}, true},
 		{s3server.FailedAfter, 0, []error{snapshot.ErrUnavailable}, true},
-		{s3server.TakenAfter, 1, []error{snapshot.ErrExists}, true},
-		{s3server.Skewed, 0, []error{snapshot.ErrForbidden}, false},
+		{s3server.PreconditionFailedAfter, 1, []error{snapshot.ErrExists}, true},
+		{s3server.ClockSkewed, 0, []error{snapshot.ErrForbidden}, false},
 		{s3server.Hang, 1, []error{nil}, true},
 		{s3server.Hang, 0, []error{snapshot.ErrUnavailable}, false},
 		{s3server.HangAfter, 1, []error{snapshot.ErrExists}, true},
@@ -69,7 +69,7 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 		t.Run(string(tc.fault)+" "+times, func(t *testing.T) {
 			t.Parallel()
 			p := s.Proxy(t, 1, s3server.Rule{Fault: tc.fault, Method: "PUT", Times: tc.times})
-			b, err := s3.OpenQuick(t.Context(), parse(t, p.URL("archive")), silence(tc.fault))
+			b, err := s3.OpenQuick(t.Context(), parseURL(t, p.URL("archive")), silence(tc.fault))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -83,7 +83,7 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 			if !slices.ContainsFunc(tc.want, func(want error) bool { return errors.Is(err, want) }) {
 				t.Errorf("%v, want one of %v", err, tc.want)
 			}
-			if tc.fault == s3server.Skewed && !strings.Contains(err.Error(), "clocks") {
+			if tc.fault == s3server.ClockSkewed && !strings.Contains(err.Error(), "clocks") {
 				t.Errorf("it does not speak of clocks: %v", err)
 			}
 			if hit, _ := p.Hits(); hit == 0 || tc.times == 0 && hit > 4 {
@@ -96,7 +96,7 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 			if got := versions(t, s, "archive", name); got != want {
 				t.Errorf("%d versions of the object, want %d", got, want)
 			}
-			p.Do() // when the store works again, the same call completes
+			p.SetRules() // when the store works again, the same call completes
 			if err := put(t.Context(), b, name, "content"); err != nil && !errors.Is(err, snapshot.ErrExists) {
 				t.Error(err)
 			}
@@ -134,9 +134,9 @@ func TestSlowOpenUnderFaults(t *testing.T) {
 		{s3server.SlowDown, 2, nil}, {s3server.SlowDown, 0, snapshot.ErrUnavailable},
 		{s3server.Internal, 2, nil}, {s3server.Internal, 0, snapshot.ErrUnavailable},
 		{s3server.ResetBefore, 2, nil}, {s3server.ResetBefore, 0, snapshot.ErrUnavailable},
-		{s3server.Torn, 7, nil}, {s3server.HangInBody, 1, nil}, // each answer makes some progress
+		{s3server.TruncatedBody, 7, nil}, {s3server.HangInBody, 1, nil}, // each answer makes some progress
 		{s3server.Hang, 1, nil}, {s3server.Hang, 0, snapshot.ErrUnavailable},
-		{s3server.Skewed, 0, snapshot.ErrForbidden},
+		{s3server.ClockSkewed, 0, snapshot.ErrForbidden},
 	} {
 		times := "for ever"
 		if tc.times > 0 {
@@ -145,7 +145,7 @@ func TestSlowOpenUnderFaults(t *testing.T) {
 		t.Run(string(tc.fault)+" "+times, func(t *testing.T) {
 			t.Parallel()
 			p := s.Proxy(t, 1, s3server.Rule{Fault: tc.fault, Method: "GET", Name: "object", Times: tc.times})
-			b, err := s3.OpenQuick(t.Context(), parse(t, p.URL("archive")), silence(tc.fault))
+			b, err := s3.OpenQuick(t.Context(), parseURL(t, p.URL("archive")), silence(tc.fault))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -160,14 +160,14 @@ func TestSlowOpenUnderFaults(t *testing.T) {
 	}
 	t.Run("the rest is short, too", func(t *testing.T) {
 		t.Parallel()
-		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.Torn, Method: "GET", Times: 1}, s3server.Rule{Fault: s3server.Short, Method: "GET", Times: 1})
+		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.TruncatedBody, Method: "GET", Times: 1}, s3server.Rule{Fault: s3server.ShortBody, Method: "GET", Times: 1})
 		if got, err := get(t.Context(), quick(t, p.URL("archive")), "object"); err != nil || got != content {
 			t.Errorf("%d bytes, %v", len(got), err)
 		}
 	})
 	t.Run("the object became another meanwhile", func(t *testing.T) {
 		t.Parallel()
-		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.Torn, Method: "GET"})
+		p := s.Proxy(t, 1, s3server.Rule{Fault: s3server.TruncatedBody, Method: "GET"})
 		b := quick(t, p.URL("archive"))
 		if err := put(t.Context(), direct, "other", content); err != nil {
 			t.Fatal(err)
@@ -177,7 +177,7 @@ func TestSlowOpenUnderFaults(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer r.Close()
-		p.Do()
+		p.SetRules()
 		if err := direct.Delete(t.Context(), "other"); err != nil {
 			t.Fatal(err)
 		}
@@ -222,14 +222,14 @@ func TestSlowListAndDeleteUnderFaults(t *testing.T) {
 		t.Run(string(fault), func(t *testing.T) {
 			t.Parallel()
 			p := s.Proxy(t, 1, s3server.Rule{Fault: fault, Times: 2})
-			b, err := s3.OpenQuick(t.Context(), parse(t, p.URL("archive")), silence(fault))
+			b, err := s3.OpenQuick(t.Context(), parseURL(t, p.URL("archive")), silence(fault))
 			if err != nil {
 				t.Fatal(err)
 			}
 			if got := names(t, b, "l/"); !slices.Equal(got, want) {
 				t.Errorf("a list under faults: %q", got)
 			}
-			p.Do(s3server.Rule{Fault: fault})
+			p.SetRules(s3server.Rule{Fault: fault})
 			for o, err := range b.List(t.Context(), "l/", "") {
 				if !errors.Is(err, snapshot.ErrUnavailable) || o.Name != "" {
 					t.Errorf("%+v, %v", o, err)
@@ -238,18 +238,18 @@ func TestSlowListAndDeleteUnderFaults(t *testing.T) {
 			if err := b.Delete(t.Context(), "none"); !errors.Is(err, snapshot.ErrUnavailable) {
 				t.Errorf("deleting: %v", err)
 			}
-			p.Do(s3server.Rule{Fault: fault, Times: 2})
+			p.SetRules(s3server.Rule{Fault: fault, Times: 2})
 			if err := b.Delete(t.Context(), "none"); err != nil {
 				t.Errorf("deleting under faults: %v", err)
 			}
 		})
 	}
 	// An incomplete list is an error, not a shorter list.
-	for _, fault := range []s3server.Fault{s3server.Torn, s3server.Short, s3server.HangInBody} {
+	for _, fault := range []s3server.Fault{s3server.TruncatedBody, s3server.ShortBody, s3server.HangInBody} {
 		t.Run(string(fault), func(t *testing.T) {
 			t.Parallel()
 			p := s.Proxy(t, 1, s3server.Rule{Fault: fault, Method: "LIST"})
-			b, err := s3.OpenQuick(t.Context(), parse(t, p.URL("archive")), 500*time.Millisecond)
+			b, err := s3.OpenQuick(t.Context(), parseURL(t, p.URL("archive")), 500*time.Millisecond)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -276,7 +276,7 @@ func TestSlowAfterAnOutage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	p.Do(s3server.Rule{Fault: s3server.SlowDown, Times: 3})
+	p.SetRules(s3server.Rule{Fault: s3server.SlowDown, Times: 3})
 	if err := put(t.Context(), b, "x", "x"); err != nil {
 		t.Error(err)
 	}

@@ -70,7 +70,7 @@ func (r *boxReader) Read(p []byte) (int, error) {
 		}
 		plain, err := box{}.aead().Open(nil, nil, b, r.aad)
 		if err != nil {
-			return 0, snapshot.ErrDamaged
+			return 0, snapshot.ErrCorrupt
 		}
 		r.plain = bytes.NewReader(plain)
 	}
@@ -124,7 +124,7 @@ func (s *source) Keyring() ([]byte, uint64) { return []byte("keyring"), s.at() }
 
 func (s *source) Committed(context.Context) (uint64, error) { return s.at(), nil }
 
-// machine is a snapshot.Machine that records its input.
+// machine is a snapshot.StateMachine that records its input.
 type machine struct{ state []byte }
 
 func (m *machine) Restore(_ snapshot.Header, r io.Reader) (err error) {
@@ -138,8 +138,8 @@ func (m *machine) Apply(e snapshot.LogEntry) error {
 }
 
 func shipper(a *snapshot.Archive, s *source, cluster [16]byte) *snapshot.Shipper {
-	return snapshot.NewShipper(snapshot.ShipperConfig{Archive: a, Source: s, Commits: snapshot.NewCommits(s.at, time.Now), Cipher: box{}, Cluster: cluster, Incarnation: 1, Peer: "nexus-1",
-		Every: 5 * time.Millisecond, MaxBackoff: 20 * time.Millisecond, SnapshotEvery: 100 * time.Millisecond})
+	return snapshot.NewShipper(snapshot.ShipperConfig{Archive: a, Source: s, Commits: snapshot.NewCommitTracker(s.at, time.Now), Cipher: box{}, Cluster: cluster, Incarnation: 1, Peer: "nexus-1",
+		ShipInterval: 5 * time.Millisecond, MaxBackoff: 20 * time.Millisecond, SnapshotEvery: 100 * time.Millisecond})
 }
 
 // eventually waits until a condition holds.

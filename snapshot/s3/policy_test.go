@@ -170,19 +170,19 @@ func TestSlowLeastPrivilege(t *testing.T) {
 
 	// A probe tells each role its rights.
 	for name, want := range map[string]s3.Capabilities{
-		"writer":   {Create: s3.Yes, Read: s3.Forbidden, List: s3.Yes, Delete: s3.Forbidden, Conditional: s3.Yes, Fresh: s3.Yes, Versioning: s3.No, Lock: s3.Forbidden},
-		"restorer": {Create: s3.Forbidden, Read: s3.Unknown, List: s3.Yes, Delete: s3.Unknown, Conditional: s3.Unknown, Fresh: s3.Unknown, Versioning: s3.Unknown, Lock: s3.Forbidden},
-		"pruner":   {Create: s3.Forbidden, Read: s3.Unknown, List: s3.Yes, Delete: s3.Unknown, Conditional: s3.Unknown, Fresh: s3.Unknown, Versioning: s3.Unknown, Lock: s3.Forbidden},
+		"writer":   {Create: s3.Yes, Read: s3.Forbidden, List: s3.Yes, Delete: s3.Forbidden, Conditional: s3.Yes, ConsistentList: s3.Yes, Versioning: s3.No, Lock: s3.Forbidden},
+		"restorer": {Create: s3.Forbidden, Read: s3.Unknown, List: s3.Yes, Delete: s3.Unknown, Conditional: s3.Unknown, ConsistentList: s3.Unknown, Versioning: s3.Unknown, Lock: s3.Forbidden},
+		"pruner":   {Create: s3.Forbidden, Read: s3.Unknown, List: s3.Yes, Delete: s3.Unknown, Conditional: s3.Unknown, ConsistentList: s3.Unknown, Versioning: s3.Unknown, Lock: s3.Forbidden},
 	} {
 		got, err := open(t, users[name].URL("archive")).Probe(t.Context(), "some/where")
-		if left := len(got.Left); err != nil || left != map[string]int{"writer": 2}[name] {
+		if left := len(got.LeftoverObjects); err != nil || left != map[string]int{"writer": 2}[name] {
 			t.Errorf("%s: %d objects are left, %v", name, left, err)
 		}
-		if got.Left, got.Clock = nil, 0; got.String() != want.String() {
+		if got.LeftoverObjects, got.ClockSkew = nil, 0; got.String() != want.String() {
 			t.Errorf("%s:\n%vinstead of\n%v", name, got, want)
 		}
 	}
-	if list, err := as("restorer").List(t.Context(), [16]byte{}); err != nil || slices.ContainsFunc(list, func(i snapshot.Item) bool { return strings.Contains(i.Name, "probe") }) {
+	if list, err := as("restorer").List(t.Context(), [16]byte{}); err != nil || slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return strings.Contains(i.Name, "probe") }) {
 		t.Errorf("the archive shows what a probe left: %v", err)
 	}
 }

@@ -18,32 +18,32 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// Answer is the result of a probe for one capability.
-type Answer string
+// ProbeResult is the result of a probe for one capability.
+type ProbeResult string
 
 // Possible results.
 const (
-	Yes       Answer = "yes"
-	No        Answer = "no"
-	Forbidden Answer = "not allowed" // not with these credentials
-	Unknown   Answer = "unknown"
+	Yes       ProbeResult = "yes"
+	No        ProbeResult = "no"
+	Forbidden ProbeResult = "not allowed" // not with these credentials
+	Unknown   ProbeResult = "unknown"
 )
 
 // Capabilities describes the features of a store, and the rights of the credentials.
 type Capabilities struct {
-	Create, Read, List, Delete Answer
-	Conditional                Answer // the store can refuse a second PUT of a name
-	Fresh                      Answer // a list shows new objects at once
-	Versioning                 Answer
-	Lock                       Answer        // new objects are locked by default
+	Create, Read, List, Delete ProbeResult
+	Conditional                ProbeResult // the store can refuse a second PUT of a name
+	ConsistentList             ProbeResult // a list shows new objects at once
+	Versioning                 ProbeResult
+	Lock                       ProbeResult   // new objects are locked by default
 	LockMode                   string        // COMPLIANCE or GOVERNANCE
 	LockFor                    time.Duration // a year counts as 365 days
-	Clock                      time.Duration // difference of the store's clock from this machine's
-	Left                       []string      // objects of the probe that could not be deleted
+	ClockSkew                  time.Duration // difference of the store's clock from this machine's
+	LeftoverObjects            []string      // objects of the probe that could not be deleted
 }
 
-// contenders is the number of concurrent attempts to create one name.
-const contenders = 4
+// concurrentPuts is the number of concurrent attempts to create one name.
+const concurrentPuts = 4
 
 // Probe finds out the capabilities by trying. It stores a few small objects with new names below
 // prefix probe/, and reads, lists and deletes them. Missing rights are results, not errors. Without
@@ -53,34 +53,34 @@ func (b *Bucket) Probe(ctx context.Context, prefix string) (c Capabilities, err 
 	if prefix != "" && !strings.HasSuffix(prefix, "/") {
 		prefix += "/"
 	}
-	p := probe{b: b, dir: prefix + "probe/" + strings.ToLower(rand.Text()) + "/", c: Capabilities{Conditional: Unknown, Fresh: Unknown, Versioning: Unknown, Lock: Unknown, Read: Unknown, Delete: Unknown}}
-	for _, step := range []func(context.Context) error{p.create, p.contend, p.list, p.read, p.lock} {
+	p := probe{bucket: b, dir: prefix + "probe/" + strings.ToLower(rand.Text()) + "/", result: Capabilities{Conditional: Unknown, ConsistentList: Unknown, Versioning: Unknown, Lock: Unknown, Read: Unknown, Delete: Unknown}}
+	for _, step := range []func(context.Context) error{p.checkCreate, p.checkConditionalPut, p.checkList, p.checkRead, p.checkObjectLock} {
 		if err = step(ctx); err != nil {
 			break
 		}
 	}
 	// Remove the stored objects even if the caller has left.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.patience.silence)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), b.retry.idleTimeout)
 	defer cancel()
-	return p.c, errors.Join(err, p.remove(ctx))
+	return p.result, errors.Join(err, p.cleanUp(ctx))
 }
 
 // probe is a probe in progress.
 type probe struct {
-	b      *Bucket
+	bucket *Bucket
 	dir    string
 	mu     sync.Mutex // guards stored
 	stored []types.ObjectIdentifier
-	c      Capabilities
+	result Capabilities
 }
 
-// answer converts the error of a request into a result. It returns the error if that says nothing
+// toResult converts the error of a request into a result. It returns the error if that says nothing
 // about the capability.
-func (p *probe) answer(ctx context.Context, err error) (Answer, error) {
-	switch err := p.b.failure(ctx, err); {
+func (p *probe) toResult(ctx context.Context, err error) (ProbeResult, error) {
+	switch err := p.bucket.translateError(ctx, err); {
 	case err == nil:
 		return Yes, nil
-	case errors.Is(err, snapshot.ErrForbidden) && accessDenied(err):
+	case errors.Is(err, snapshot.ErrForbidden) && isAccessDenied(err):
 		return Forbidden, nil
 	default:
 		return Unknown, err
@@ -89,48 +89,48 @@ func (p *probe) answer(ctx context.Context, err error) (Answer, error) {
 
 // put tries to store content. taken reports whether the store refused because the name exists.
 func (p *probe) put(ctx context.Context, name, content string, conditional bool) (out *s3.PutObjectOutput, taken bool, err error) {
-	in := &s3.PutObjectInput{Bucket: &p.b.bucket, Key: aws.String(p.dir + name), Body: strings.NewReader(content)}
+	in := &s3.PutObjectInput{Bucket: &p.bucket.bucket, Key: aws.String(p.dir + name), Body: strings.NewReader(content)}
 	if conditional {
 		in.IfNoneMatch = aws.String("*")
 	}
-	out, err = p.b.client.PutObject(ctx, in)
+	out, err = p.bucket.client.PutObject(ctx, in)
 	if err == nil {
 		p.mu.Lock()
 		p.stored = append(p.stored, types.ObjectIdentifier{Key: in.Key, VersionId: out.VersionId})
 		p.mu.Unlock()
 	}
-	return out, errors.Is(p.b.failure(ctx, err), snapshot.ErrExists), err
+	return out, errors.Is(p.bucket.translateError(ctx, err), snapshot.ErrExists), err
 }
 
-const first = "the first content"
+const probeContent = "the first content"
 
-func (p *probe) create(ctx context.Context) error {
-	out, _, err := p.put(ctx, "object", first, true)
-	if err != nil && unknownRequest(err) {
-		p.c.Conditional = No
-		out, _, err = p.put(ctx, "object", first, false)
+func (p *probe) checkCreate(ctx context.Context) error {
+	out, _, err := p.put(ctx, "object", probeContent, true)
+	if err != nil && isNotImplemented(err) {
+		p.result.Conditional = No
+		out, _, err = p.put(ctx, "object", probeContent, false)
 	}
-	if p.c.Create, err = p.answer(ctx, err); p.c.Create != Yes {
+	if p.result.Create, err = p.toResult(ctx, err); p.result.Create != Yes {
 		return err
 	}
-	p.c.Versioning = No
+	p.result.Versioning = No
 	if aws.ToString(out.VersionId) != "" && aws.ToString(out.VersionId) != "null" {
-		p.c.Versioning = Yes
+		p.result.Versioning = Yes
 	}
-	p.c.Clock, _ = awsmiddleware.GetAttemptSkew(out.ResultMetadata)
+	p.result.ClockSkew, _ = awsmiddleware.GetAttemptSkew(out.ResultMetadata)
 	return nil
 }
 
-// contend makes several attempts to create one name at the same time. Then it tries to create a
+// checkConditionalPut makes several attempts to create one name at the same time. Then it tries to create a
 // name that already exists.
-func (p *probe) contend(ctx context.Context) error {
-	if p.c.Create != Yes || p.c.Conditional == No {
+func (p *probe) checkConditionalPut(ctx context.Context) error {
+	if p.result.Create != Yes || p.result.Conditional == No {
 		return nil
 	}
 	var wg sync.WaitGroup
-	results := make([]error, contenders+1)
+	results := make([]error, concurrentPuts+1)
 	won := 0
-	for i := range contenders {
+	for i := range concurrentPuts {
 		wg.Go(func() {
 			_, taken, err := p.put(ctx, "contended", fmt.Sprint("contender ", i), true)
 			if results[i] = err; taken {
@@ -140,91 +140,91 @@ func (p *probe) contend(ctx context.Context) error {
 	}
 	wg.Wait()
 	if _, taken, err := p.put(ctx, "object", "a second content", true); taken {
-		results[contenders] = snapshot.ErrExists
-	} else if results[contenders] = err; err == nil {
-		won = contenders // the store ignores the condition
+		results[concurrentPuts] = snapshot.ErrExists
+	} else if results[concurrentPuts] = err; err == nil {
+		won = concurrentPuts // the store ignores the condition
 	}
-	for _, err := range results[:contenders] {
+	for _, err := range results[:concurrentPuts] {
 		switch {
 		case err == nil:
 			won++
 		case !errors.Is(err, snapshot.ErrExists):
-			return p.b.failure(ctx, err)
+			return p.bucket.translateError(ctx, err)
 		}
 	}
-	p.c.Conditional = No
+	p.result.Conditional = No
 	if won == 1 {
-		p.c.Conditional = Yes
+		p.result.Conditional = Yes
 	}
 	return nil
 }
 
-func (p *probe) list(ctx context.Context) error {
-	out, err := p.b.client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &p.b.bucket, Prefix: &p.dir})
-	if p.c.List, err = p.answer(ctx, err); p.c.List != Yes || p.c.Create != Yes {
+func (p *probe) checkList(ctx context.Context) error {
+	out, err := p.bucket.client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &p.bucket.bucket, Prefix: &p.dir})
+	if p.result.List, err = p.toResult(ctx, err); p.result.List != Yes || p.result.Create != Yes {
 		return err
 	}
-	p.c.Fresh = No
+	p.result.ConsistentList = No
 	for _, o := range out.Contents {
 		if aws.ToString(o.Key) == p.dir+"object" {
-			p.c.Fresh = Yes
+			p.result.ConsistentList = Yes
 		}
 	}
 	return nil
 }
 
-func (p *probe) read(ctx context.Context) error {
-	if p.c.Create != Yes {
+func (p *probe) checkRead(ctx context.Context) error {
+	if p.result.Create != Yes {
 		return nil
 	}
-	out, err := p.b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &p.b.bucket, Key: aws.String(p.dir + "object")})
-	if p.c.Read, err = p.answer(ctx, err); p.c.Read != Yes {
+	out, err := p.bucket.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &p.bucket.bucket, Key: aws.String(p.dir + "object")})
+	if p.result.Read, err = p.toResult(ctx, err); p.result.Read != Yes {
 		return err
 	}
 	defer out.Body.Close()
 	if content, err := io.ReadAll(io.LimitReader(out.Body, 1<<10)); err != nil {
-		return p.b.failure(ctx, err)
-	} else if string(content) != first && p.c.Conditional == Yes {
+		return p.bucket.translateError(ctx, err)
+	} else if string(content) != probeContent && p.result.Conditional == Yes {
 		return fmt.Errorf("%w: it gives another content than it was given", snapshot.ErrUnavailable)
 	}
 	return nil
 }
 
-func (p *probe) lock(ctx context.Context) error {
-	out, err := p.b.client.GetObjectLockConfiguration(ctx, &s3.GetObjectLockConfigurationInput{Bucket: &p.b.bucket})
-	switch said := p.b.failure(ctx, err); {
+func (p *probe) checkObjectLock(ctx context.Context) error {
+	out, err := p.bucket.client.GetObjectLockConfiguration(ctx, &s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucket})
+	switch said := p.bucket.translateError(ctx, err); {
 	// The bucket has no lock configuration, or the store does not support locks.
-	case errors.Is(said, snapshot.ErrNotFound) || err != nil && unknownRequest(err):
-		p.c.Lock = No
+	case errors.Is(said, snapshot.ErrNotFound) || err != nil && isNotImplemented(err):
+		p.result.Lock = No
 		return nil
 	case err != nil:
-		p.c.Lock, err = p.answer(ctx, err)
+		p.result.Lock, err = p.toResult(ctx, err)
 		return err
 	}
-	p.c.Lock = No
+	p.result.Lock = No
 	if l := out.ObjectLockConfiguration; l != nil && l.ObjectLockEnabled == types.ObjectLockEnabledEnabled && l.Rule != nil && l.Rule.DefaultRetention != nil {
 		r := l.Rule.DefaultRetention
-		p.c.Lock, p.c.LockMode = Yes, string(r.Mode)
-		p.c.LockFor = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
+		p.result.Lock, p.result.LockMode = Yes, string(r.Mode)
+		p.result.LockFor = time.Duration(aws.ToInt32(r.Days)+365*aws.ToInt32(r.Years)) * 24 * time.Hour
 	}
 	return nil
 }
 
-// remove deletes the stored objects. If it may not delete their versions, it hides them.
-func (p *probe) remove(ctx context.Context) error {
+// cleanUp deletes the stored objects. If it may not delete their versions, it hides them.
+func (p *probe) cleanUp(ctx context.Context) error {
 	var failed error
 	for _, o := range p.stored {
-		_, err := p.b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.b.bucket, Key: o.Key, VersionId: o.VersionId})
-		versioned := p.c.Versioning == Yes
+		_, err := p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucket, Key: o.Key, VersionId: o.VersionId})
+		versioned := p.result.Versioning == Yes
 		if versioned && err != nil {
-			_, err = p.b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.b.bucket, Key: o.Key})
+			_, err = p.bucket.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &p.bucket.bucket, Key: o.Key})
 		}
-		answer, err := p.answer(ctx, err)
+		answer, err := p.toResult(ctx, err)
 		if answer != Yes {
-			p.c.Left = append(p.c.Left, *o.Key)
+			p.result.LeftoverObjects = append(p.result.LeftoverObjects, *o.Key)
 		}
-		if p.c.Delete != Yes {
-			p.c.Delete = answer
+		if p.result.Delete != Yes {
+			p.result.Delete = answer
 		}
 		if err != nil && failed == nil {
 			failed = fmt.Errorf("removing %s: %w", *o.Key, err)
@@ -233,14 +233,14 @@ func (p *probe) remove(ctx context.Context) error {
 	return failed
 }
 
-// maxClock is the difference of clocks from which the report contains a warning. Stores still
+// maxClockSkew is the difference of clocks from which the report contains a warning. Stores still
 // accept requests then.
-const maxClock = time.Minute
+const maxClockSkew = time.Minute
 
 // String returns a report for people, with advice.
 func (c Capabilities) String() string {
 	var b strings.Builder
-	line := func(what string, a Answer, advice string) {
+	line := func(what string, a ProbeResult, advice string) {
 		if advice != "" {
 			advice = "  " + advice
 		}
@@ -257,26 +257,26 @@ func (c Capabilities) String() string {
 	line("read objects", c.Read, advise(c.Read == Forbidden, "right for a peer; restoring needs it: deploy/s3/restorer.json"))
 	line("delete objects", c.Delete, advise(c.Delete == Forbidden, "right for a peer; pruning needs it: deploy/s3/pruner.json"))
 	line("conditional PUT", c.Conditional, advise(c.Conditional == No, "write conditional=false in the bucket's address; peers look first then"))
-	line("lists are fresh", c.Fresh, advise(c.Fresh == No, "a new shipper may ship again what is there; no harm"))
+	line("lists are fresh", c.ConsistentList, advise(c.ConsistentList == No, "a new shipper may ship again what is there; no harm"))
 	line("versioning", c.Versioning, advise(c.Versioning == No, "switch it on, so that deleted objects can be brought back"))
 	lock := advise(c.Lock == No, "consider a default retention")
 	if c.Lock == Yes {
 		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockFor.Hours()/24))
 	}
 	line("object lock", c.Lock, lock)
-	if d := c.Clock.Abs(); d > maxClock {
+	if d := c.ClockSkew.Abs(); d > maxClockSkew {
 		fmt.Fprintf(&b, "%-22s %s  set the clock: stores refuse requests at 15 minutes\n", "clocks differ by", d.Round(time.Second))
 	}
-	for _, name := range c.Left {
+	for _, name := range c.LeftoverObjects {
 		fmt.Fprintf(&b, "%-22s %s\n", "left behind", name)
 	}
 	return b.String()
 }
 
-// Exclusive implements snapshot.Exclusive with a probe.
-func (b *Bucket) Exclusive(ctx context.Context, prefix string) error {
-	if b.plain {
-		return fmt.Errorf("%w; its address says conditional=false", snapshot.ErrNotExclusive)
+// CheckExclusiveCreate implements snapshot.ExclusiveCreator with a probe.
+func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
+	if b.noConditionalPut {
+		return fmt.Errorf("%w; its address says conditional=false", snapshot.ErrNoConditionalPut)
 	}
 	c, err := b.Probe(ctx, prefix)
 	switch {
@@ -287,5 +287,5 @@ func (b *Bucket) Exclusive(ctx context.Context, prefix string) error {
 	case c.Create == Forbidden:
 		return fmt.Errorf("%w: it may not store objects below %s", snapshot.ErrForbidden, prefix)
 	}
-	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what it does", snapshot.ErrNotExclusive)
+	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what it does", snapshot.ErrNoConditionalPut)
 }

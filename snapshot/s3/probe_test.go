@@ -19,11 +19,11 @@ import (
 func TestSlowProbe(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)
-	all := s3.Capabilities{Create: s3.Yes, Read: s3.Yes, List: s3.Yes, Delete: s3.Yes, Conditional: s3.Yes, Fresh: s3.Yes, Versioning: s3.No, Lock: s3.No}
+	all := s3.Capabilities{Create: s3.Yes, Read: s3.Yes, List: s3.Yes, Delete: s3.Yes, Conditional: s3.Yes, ConsistentList: s3.Yes, Versioning: s3.No, Lock: s3.No}
 	same := func(t *testing.T, got, want s3.Capabilities) {
 		t.Helper()
-		got.Clock = 0
-		if got.Left != nil || got.String() != want.String() {
+		got.ClockSkew = 0
+		if got.LeftoverObjects != nil || got.String() != want.String() {
 			t.Errorf("\n%vinstead of\n%v", got, want)
 		}
 	}
@@ -49,7 +49,7 @@ func TestSlowProbe(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got.Left, got.Delete = nil, s3.Yes // stores differ in whether a locked object can be hidden
+		got.LeftoverObjects, got.Delete = nil, s3.Yes // stores differ in whether a locked object can be hidden
 		want := all
 		want.Versioning, want.Lock, want.LockMode, want.LockFor = s3.Yes, s3.Yes, "COMPLIANCE", 30*24*time.Hour
 		same(t, got, want)
@@ -66,13 +66,13 @@ func TestSlowProbe(t *testing.T) {
 		want := all
 		want.Conditional = s3.No
 		same(t, got, want)
-		if err := open(t, p.URL("ignorant")).Exclusive(t.Context(), "p"); !errors.Is(err, snapshot.ErrNotExclusive) {
+		if err := open(t, p.URL("ignorant")).CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err, snapshot.ErrNoConditionalPut) {
 			t.Errorf("exclusive: %v", err)
 		}
-		if err := open(t, s.Bucket(t, "exclusive")).Exclusive(t.Context(), "p"); err != nil {
+		if err := open(t, s.Bucket(t, "exclusive")).CheckExclusiveCreate(t.Context(), "p"); err != nil {
 			t.Errorf("not exclusive: %v", err)
 		}
-		if err := open(t, s.Bucket(t, "unconditional")+"&conditional=false").Exclusive(t.Context(), "p"); !errors.Is(err, snapshot.ErrNotExclusive) {
+		if err := open(t, s.Bucket(t, "unconditional")+"&conditional=false").CheckExclusiveCreate(t.Context(), "p"); !errors.Is(err, snapshot.ErrNoConditionalPut) {
 			t.Errorf("exclusive without conditions: %v", err)
 		}
 		if !strings.Contains(got.String(), "conditional=false") {
@@ -111,7 +111,7 @@ func TestSlowProbe(t *testing.T) {
 	})
 	t.Run("nobody", func(t *testing.T) {
 		t.Parallel()
-		if got, err := open(t, s.As(t, s.Access, "wrong").URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) {
+		if got, err := open(t, s.WithCredentials(t, s.Access, "wrong").URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) {
 			t.Errorf("%v\n%v", err, got)
 		}
 		if got, err := open(t, s.URL("nowhere")).Probe(t.Context(), "p"); !errors.Is(err, snapshot.ErrForbidden) || !strings.Contains(err.Error(), "no bucket") {

@@ -22,67 +22,67 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 	}
 	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucket, Key: &name})
 	if err != nil {
-		return nil, snapshot.Object{}, b.failure(ctx, err)
+		return nil, snapshot.Object{}, b.translateError(ctx, err)
 	}
 	size := aws.ToInt64(out.ContentLength)
-	r := &reader{b: b, ctx: ctx, name: name, etag: aws.ToString(out.ETag), body: out.Body, size: size}
+	r := &resumingReader{b: b, ctx: ctx, name: name, etag: aws.ToString(out.ETag), body: out.Body, size: size}
 	return r, snapshot.Object{Name: name, Size: size, Modified: aws.ToTime(out.LastModified)}, nil
 }
 
-// reader reads one object, with as many requests as necessary.
-type reader struct {
-	b        *Bucket
-	ctx      context.Context // context of Open, whose caller reads
-	name     string
-	etag     string
-	body     io.ReadCloser
-	at, size int64
-	broken   int // consecutive requests that returned no data
+// resumingReader reads one object, with as many requests as necessary.
+type resumingReader struct {
+	b            *Bucket
+	ctx          context.Context // context of Open, whose caller reads
+	name         string
+	etag         string
+	body         io.ReadCloser
+	offset, size int64
+	failures     int // consecutive requests that returned no data
 }
 
-func (r *reader) Read(p []byte) (int, error) {
+func (r *resumingReader) Read(p []byte) (int, error) {
 	for {
 		n, err := r.body.Read(p)
-		r.at += int64(n)
+		r.offset += int64(n)
 		switch {
 		case n > 0:
-			r.broken = 0
-			if r.at > r.size {
+			r.failures = 0
+			if r.offset > r.size {
 				return 0, fmt.Errorf("%w: the answer is longer than it said", snapshot.ErrUnavailable)
 			}
 			return n, nil // the next Read returns the error again
 		case err == nil:
 			return 0, nil
-		case r.at == r.size && errors.Is(err, io.EOF):
+		case r.offset == r.size && errors.Is(err, io.EOF):
 			return 0, io.EOF
 		}
-		if err := r.again(err); err != nil {
+		if err := r.resume(err); err != nil {
 			return 0, err
 		}
 	}
 }
 
-// again requests the rest of the object.
-func (r *reader) again(because error) error {
-	because = fmt.Errorf("%w: the answer broke off after %d of %d bytes", r.b.failure(r.ctx, because), r.at, r.size)
-	r.broken++
-	if r.ctx.Err() != nil || r.etag == "" || r.broken >= r.b.patience.attempts {
+// resume requests the rest of the object.
+func (r *resumingReader) resume(because error) error {
+	because = fmt.Errorf("%w: the answer broke off after %d of %d bytes", r.b.translateError(r.ctx, because), r.offset, r.size)
+	r.failures++
+	if r.ctx.Err() != nil || r.etag == "" || r.failures >= r.b.retry.attempts {
 		return because
 	}
 	select {
 	case <-r.ctx.Done():
 		return because
-	case <-time.After(rand.N(min(r.b.patience.maxBackoff, time.Second<<(r.broken-1))) + 1):
+	case <-time.After(rand.N(min(r.b.retry.maxBackoff, time.Second<<(r.failures-1))) + 1):
 	}
-	out, err := r.b.client.GetObject(r.ctx, &s3.GetObjectInput{Bucket: &r.b.bucket, Key: &r.name, IfMatch: &r.etag, Range: aws.String(fmt.Sprintf("bytes=%d-", r.at))})
+	out, err := r.b.client.GetObject(r.ctx, &s3.GetObjectInput{Bucket: &r.b.bucket, Key: &r.name, IfMatch: &r.etag, Range: aws.String(fmt.Sprintf("bytes=%d-", r.offset))})
 	if err != nil {
 		// The precondition If-Match failed.
-		if err = r.b.failure(r.ctx, err); errors.Is(err, snapshot.ErrExists) {
+		if err = r.b.translateError(r.ctx, err); errors.Is(err, snapshot.ErrExists) {
 			err = snapshot.ErrNotFound
 		}
 		return fmt.Errorf("%w; and then: %w", because, err)
 	}
-	if want := fmt.Sprintf("bytes %d-%d/%d", r.at, r.size-1, r.size); aws.ToString(out.ContentRange) != want {
+	if want := fmt.Sprintf("bytes %d-%d/%d", r.offset, r.size-1, r.size); aws.ToString(out.ContentRange) != want {
 		out.Body.Close()
 		return because
 	}
@@ -91,4 +91,4 @@ func (r *reader) again(because error) error {
 	return nil
 }
 
-func (r *reader) Close() error { return r.body.Close() }
+func (r *resumingReader) Close() error { return r.body.Close() }

@@ -38,27 +38,27 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// MaxObject is the size limit of a single PUT, in bytes.
-const MaxObject = 5 << 30
+// MaxObjectBytes is the size limit of a single PUT, in bytes.
+const MaxObjectBytes = 5 << 30
 
-// patience defines how long to retry requests to a store that fails.
-type patience struct {
-	attempts   int           // attempts for one request, and to continue reading one object
-	maxBackoff time.Duration // longest pause between attempts
-	silence    time.Duration // time without any traffic after which an attempt is abandoned
+// retryPolicy defines how long to retry requests to a store that fails.
+type retryPolicy struct {
+	attempts    int           // attempts for one request, and to continue reading one object
+	maxBackoff  time.Duration // longest pause between attempts
+	idleTimeout time.Duration // time without any traffic after which an attempt is abandoned
 }
 
-// ordinary is the default. The last attempt begins about 20 s after the first if the store refuses
+// defaultRetryPolicy is the default. The last attempt begins about 20 s after the first if the store refuses
 // at once, and 3 minutes if it is silent.
-var ordinary = patience{attempts: 6, maxBackoff: 8 * time.Second, silence: 30 * time.Second}
+var defaultRetryPolicy = retryPolicy{attempts: 6, maxBackoff: 8 * time.Second, idleTimeout: 30 * time.Second}
 
 // Bucket is an S3 bucket. It implements snapshot.Bucket.
 type Bucket struct {
-	client   *s3.Client
-	bucket   string
-	url      string
-	plain    bool // the store has no conditional PUT
-	patience patience
+	client           *s3.Client
+	bucket           string
+	url              string
+	noConditionalPut bool // the store has no conditional PUT
+	retry            retryPolicy
 }
 
 var _ snapshot.Bucket = (*Bucket)(nil)
@@ -77,24 +77,24 @@ var _ snapshot.Bucket = (*Bucket)(nil)
 // Without the last two options, credentials come from the default chain of the SDK: environment,
 // shared files, web identity, instance. With them, one process can use several identities, for
 // example one that writes and one that prunes.
-func Open(ctx context.Context, u *url.URL) (*Bucket, error) { return open(ctx, u, ordinary) }
+func Open(ctx context.Context, u *url.URL) (*Bucket, error) { return open(ctx, u, defaultRetryPolicy) }
 
-// Check returns an error if the address of a bucket or its options are invalid. It sends no
+// ValidateURL returns an error if the address of a bucket or its options are invalid. It sends no
 // request.
-func Check(u *url.URL) error {
-	_, err := parse(u)
+func ValidateURL(u *url.URL) error {
+	_, err := parseURL(u)
 	return err
 }
 
-func open(ctx context.Context, u *url.URL, p patience) (*Bucket, error) {
-	o, err := parse(u)
+func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
+	o, err := parseURL(u)
 	if err != nil {
 		return nil, err
 	}
 	transport := awshttp.NewBuildableClient().WithReadTimeout(0).WithTransportOptions(func(t *http.Transport) {
 		t.TLSClientConfig = &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: o.roots}
-		t.DialContext = impatient(t.DialContext, p.silence)
-		t.IdleConnTimeout = p.silence / 2
+		t.DialContext = withIdleTimeout(t.DialContext, p.idleTimeout)
+		t.IdleConnTimeout = p.idleTimeout / 2
 		t.MaxIdleConnsPerHost = 8
 	})
 	load := []func(*config.LoadOptions) error{
@@ -131,7 +131,7 @@ func open(ctx context.Context, u *url.URL, p patience) (*Bucket, error) {
 		}
 		c.UsePathStyle = o.pathStyle
 	})
-	return &Bucket{client: client, bucket: o.bucket, url: "s3://" + o.bucket, plain: o.plain, patience: p}, nil
+	return &Bucket{client: client, bucket: o.bucket, url: "s3://" + o.bucket, noConditionalPut: o.noConditionalPut, retry: p}, nil
 }
 
 type noLimit struct{}
@@ -143,13 +143,13 @@ func (noLimit) GetToken(context.Context, uint) (func() error, error) {
 func (noLimit) AddTokens(uint) error { return nil }
 
 type options struct {
-	bucket, endpoint, region string
-	credentials, profile     string
-	pathStyle, plain         bool
-	roots                    *x509.CertPool
+	bucket, endpoint, region    string
+	credentials, profile        string
+	pathStyle, noConditionalPut bool
+	roots                       *x509.CertPool
 }
 
-func parse(u *url.URL) (o options, err error) {
+func parseURL(u *url.URL) (o options, err error) {
 	bad := func(what string) (options, error) {
 		return o, fmt.Errorf("snapshot: the bucket's address: %s; write s3://BUCKET?endpoint=https://host:port", what)
 	}
@@ -186,7 +186,7 @@ func parse(u *url.URL) (o options, err error) {
 		case "conditional":
 			var has bool
 			has, err = strconv.ParseBool(value)
-			o.plain, ok = !has, err == nil
+			o.noConditionalPut, ok = !has, err == nil
 		case "ca":
 			pem, err := os.ReadFile(value)
 			if err != nil {
@@ -217,8 +217,8 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 	if err := snapshot.CheckName(name); err != nil {
 		return err
 	}
-	if size > MaxObject {
-		return fmt.Errorf("snapshot: an object of %d bytes; S3 takes %d in one piece", size, int64(MaxObject))
+	if size > MaxObjectBytes {
+		return fmt.Errorf("snapshot: an object of %d bytes; S3 takes %d in one piece", size, int64(MaxObjectBytes))
 	}
 	// A shorter body would look like a bad connection, and the SDK would retry it.
 	if n, err := body.Seek(0, io.SeekEnd); err != nil || n != size {
@@ -228,8 +228,8 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 		return err
 	}
 	in := &s3.PutObjectInput{Bucket: &b.bucket, Key: &name, Body: body, ContentLength: &size, ContentType: aws.String("application/octet-stream")}
-	if b.plain {
-		switch there, err := b.has(ctx, name); {
+	if b.noConditionalPut {
+		switch there, err := b.exists(ctx, name); {
 		case err != nil:
 			return err
 		case there:
@@ -239,16 +239,16 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 		in.IfNoneMatch = aws.String("*")
 	}
 	_, err := b.client.PutObject(ctx, in)
-	return b.failure(ctx, err)
+	return b.translateError(ctx, err)
 }
 
-// has searches a list for an object, because credentials for writing archives may not allow reading
+// exists searches a list for an object, because credentials for writing archives may not allow reading
 // them.
-func (b *Bucket) has(ctx context.Context, name string) (bool, error) {
+func (b *Bucket) exists(ctx context.Context, name string) (bool, error) {
 	one := int32(1)
 	out, err := b.client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: &name, MaxKeys: &one})
 	if err != nil {
-		return false, b.failure(ctx, err)
+		return false, b.translateError(ctx, err)
 	}
 	return len(out.Contents) > 0 && aws.ToString(out.Contents[0].Key) == name, nil
 }
@@ -263,7 +263,7 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 		for pages := s3.NewListObjectsV2Paginator(b.client, in); pages.HasMorePages(); {
 			page, err := pages.NextPage(ctx)
 			if err != nil {
-				yield(snapshot.Object{}, b.failure(ctx, err))
+				yield(snapshot.Object{}, b.translateError(ctx, err))
 				return
 			}
 			for _, o := range page.Contents {
@@ -281,12 +281,12 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 		return err
 	}
 	_, deleteErr := b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &b.bucket, Key: &name})
-	err := b.failure(ctx, deleteErr)
+	err := b.translateError(ctx, deleteErr)
 	switch {
 	case errors.Is(err, snapshot.ErrNotFound):
 		return nil
 	case errors.Is(err, snapshot.ErrForbidden):
-		if lockedSays(deleteErr) {
+		if isObjectLockError(deleteErr) {
 			return snapshot.ErrRetained
 		}
 		// Other stores only say "access denied".

@@ -23,7 +23,7 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/s3"
 )
 
-func parse(t testing.TB, address string) *url.URL {
+func parseURL(t testing.TB, address string) *url.URL {
 	t.Helper()
 	u, err := url.Parse(address)
 	if err != nil {
@@ -34,7 +34,7 @@ func parse(t testing.TB, address string) *url.URL {
 
 func open(t testing.TB, address string) *s3.Bucket {
 	t.Helper()
-	b, err := s3.Open(t.Context(), parse(t, address))
+	b, err := s3.Open(t.Context(), parseURL(t, address))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +44,7 @@ func open(t testing.TB, address string) *s3.Bucket {
 // quick opens a bucket with short time limits, which suffice for a store on this machine.
 func quick(t testing.TB, address string) *s3.Bucket {
 	t.Helper()
-	b, err := s3.OpenQuick(t.Context(), parse(t, address), 5*time.Second)
+	b, err := s3.OpenQuick(t.Context(), parseURL(t, address), 5*time.Second)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +126,7 @@ func TestSlowBucket(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	for name, as := range map[string]*s3server.Server{"wrong secret": s.As(t, s.Access, "wrong"), "nobody": s.As(t, "nobody", "nothing")} {
+	for name, as := range map[string]*s3server.Server{"wrong secret": s.WithCredentials(t, s.Access, "wrong"), "nobody": s.WithCredentials(t, "nobody", "nothing")} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			b := open(t, as.URL("archive"))
@@ -164,7 +164,7 @@ func TestSlowBucket(t *testing.T) {
 	t.Run("gigabytes", func(t *testing.T) {
 		t.Parallel()
 		b := open(t, s.Bucket(t, "gigabytes"))
-		if err := b.Create(t.Context(), "x", s3.MaxObject+1, nothing(s3.MaxObject+1)); err == nil || !strings.Contains(err.Error(), "in one piece") {
+		if err := b.Create(t.Context(), "x", s3.MaxObjectBytes+1, nothing(s3.MaxObjectBytes+1)); err == nil || !strings.Contains(err.Error(), "in one piece") {
 			t.Error(err)
 		}
 	})
@@ -223,13 +223,13 @@ func TestAddresses(t *testing.T) {
 	}
 	for _, bad := range []string{"s3://", "https://bucket", "s3://user:secret@bucket", "s3://b?endpoint=nowhere", "s3://b?endpoint=ftp://x", "s3://b?color=red", "s3://b?region=a&region=b",
 		"s3://b?path-style=perhaps", "s3://b?ca=/no/such/file", "s3://b#x", "s3://b?credentials=/no/such/file", "s3://b?credentials=", "s3://b?profile=", "s3://b?credentials=" + empty} {
-		if _, err := s3.Open(t.Context(), parse(t, bad)); err == nil {
+		if _, err := s3.Open(t.Context(), parseURL(t, bad)); err == nil {
 			t.Errorf("%s is an address", bad)
 		} else if strings.Contains(err.Error(), "secret@") {
 			t.Errorf("%s: %v", bad, err)
 		}
 	}
-	if _, err := s3.Open(t.Context(), parse(t, "s3://b?profile=other&credentials="+empty)); err != nil {
+	if _, err := s3.Open(t.Context(), parseURL(t, "s3://b?profile=other&credentials="+empty)); err != nil {
 		t.Error(err)
 	}
 }

@@ -34,12 +34,12 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 		return s3server.Rule{Fault: f, Method: method, Chance: 0.06}
 	}
 	rules := []s3server.Rule{chance(s3server.StaleList, "LIST"), chance(s3server.SlowDown, ""), chance(s3server.Internal, ""), chance(s3server.ResetBefore, ""), chance(s3server.ResetAfter, ""),
-		chance(s3server.FailedAfter, ""), chance(s3server.TakenAfter, "PUT"), chance(s3server.Conflict, "PUT"), chance(s3server.HangAfter, "PUT"), chance(s3server.Hang, ""), chance(s3server.Torn, "GET"), chance(s3server.HangInBody, "GET")}
+		chance(s3server.FailedAfter, ""), chance(s3server.PreconditionFailedAfter, "PUT"), chance(s3server.Conflict, "PUT"), chance(s3server.HangAfter, "PUT"), chance(s3server.Hang, ""), chance(s3server.TruncatedBody, "GET"), chance(s3server.HangInBody, "GET")}
 	for n, cluster := range [][16]byte{{1}, {2}} {
 		t.Run("", func(t *testing.T) {
 			t.Parallel()
 			p := s.Proxy(t, uint64(n), rules...)
-			b, err := s3.OpenQuick(t.Context(), parse(t, p.URL("archive")), 300*time.Millisecond)
+			b, err := s3.OpenQuick(t.Context(), parseURL(t, p.URL("archive")), 300*time.Millisecond)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -57,12 +57,12 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 			if hit, _ := p.Hits(); hit == 0 {
 				t.Error("no request met a fault")
 			}
-			p.Do()
+			p.SetRules()
 			if got, last := replayed(t, a, cluster); last != log.at() || !bytes.Equal(got, state(last)) {
 				t.Errorf("%d bytes to %d, want %d", len(got), last, log.at())
 			}
 			list, err := a.List(t.Context(), cluster)
-			if err != nil || slices.ContainsFunc(list, func(i snapshot.Item) bool { return i.Cluster != cluster }) {
+			if err != nil || slices.ContainsFunc(list, func(i snapshot.ObjectInfo) bool { return i.Cluster != cluster }) {
 				t.Errorf("another cluster's objects are in the list: %v", err)
 			}
 		})
@@ -82,20 +82,20 @@ func TestSlowLyingStore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for seed, fault := range []s3server.Fault{s3server.Flipped, s3server.Flipped, s3server.Flipped, s3server.Short} {
+	for seed, fault := range []s3server.Fault{s3server.FlippedBit, s3server.FlippedBit, s3server.FlippedBit, s3server.ShortBody} {
 		p := s.Proxy(t, uint64(seed), s3server.Rule{Fault: fault, Method: "GET"})
 		lying := snapshot.New(quick(t, p.URL("archive")), "", t.TempDir())
 		for _, i := range list {
 			var err error
 			switch i.Kind {
-			case snapshot.Snapshot:
+			case snapshot.KindSnapshot:
 				err = lying.ReadSnapshot(t.Context(), i, box{}, func(_ snapshot.Header, r io.Reader) error { _, err := io.Copy(io.Discard, r); return err })
-			case snapshot.Segment:
+			case snapshot.KindSegment:
 				_, err = lying.ReadSegment(t.Context(), i, box{}, func(snapshot.LogEntry) error { return nil })
-			case snapshot.Keyring:
+			case snapshot.KindKeyring:
 				_, _, err = lying.ReadKeyring(t.Context(), i)
 			}
-			if !errors.Is(err, snapshot.ErrDamaged) && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrForeign) || !bytes.Contains([]byte(err.Error()), []byte(i.Name)) {
+			if !errors.Is(err, snapshot.ErrCorrupt) && !errors.Is(err, snapshot.ErrFormat) && !errors.Is(err, snapshot.ErrHeaderMismatch) || !bytes.Contains([]byte(err.Error()), []byte(i.Name)) {
 				t.Errorf("%s of %s: %v", fault, i.Name, err)
 			}
 		}

@@ -16,46 +16,46 @@ import (
 )
 
 type options struct {
-	binaries         string
-	full             bool
-	secrets, clients int
-	round, steady    time.Duration
+	binaries                      string
+	full                          bool
+	secrets, clients              int
+	roundDuration, steadyDuration time.Duration
 }
 
 const (
-	rounds = 5
-	names  = 1000 // secrets that the requests name in turn
-	// writesAim is 1.5 times the 2,900 writes per second that two cores made before any tuning.
-	writesAim = 4350
-	// startLimit bounds the start of a cluster.
-	startLimit = 2 * time.Minute
+	rounds      = 5
+	secretCount = 1000 // secrets that the requests name in turn
+	// targetWritesPerSecond is 1.5 times the 2,900 writes per second that two cores made before any tuning.
+	targetWritesPerSecond = 4350
+	// startTimeout bounds the start of a cluster.
+	startTimeout = 2 * time.Minute
 )
 
-// text makes values of 256 bytes, as JSON.
-var text = strings.Repeat("x", 248)
+// valuePadding makes values of 256 bytes, as JSON.
+var valuePadding = strings.Repeat("x", 248)
 
-// bed is a running cluster, and what the load needs to know of it.
-type bed struct {
+// benchCluster is a running cluster, and what the load needs to know of it.
+type benchCluster struct {
 	*harness.Cluster
 	operator *client.Client
 	close    func()
 }
 
-func (o *options) start(ctx context.Context, args ...string) (*bed, error) {
+func (o *options) start(ctx context.Context, args ...string) (*benchCluster, error) {
 	dir, err := os.MkdirTemp("", "bench")
 	if err != nil {
 		return nil, err
 	}
-	limit, cancel := context.WithTimeout(ctx, startLimit)
+	limit, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	c, err := harness.Start(limit, harness.Options{Dir: dir, Binaries: o.binaries, Voters: 3, Keepers: 3, Args: args})
-	b := &bed{Cluster: c, close: sync.OnceFunc(func() { c.Close(); os.RemoveAll(dir) })}
+	b := &benchCluster{Cluster: c, close: sync.OnceFunc(func() { c.Close(); os.RemoveAll(dir) })}
 	if err != nil {
 		b.close()
 		return nil, fmt.Errorf("the cluster does not start: %w", err)
 	}
 	var done func()
-	if b.operator, done, err = c.Client(ctx, harness.Superuser); err != nil {
+	if b.operator, done, err = c.Client(ctx, harness.SuperuserPath); err != nil {
 		b.close()
 		return nil, err
 	}
@@ -65,17 +65,17 @@ func (o *options) start(ctx context.Context, args ...string) (*bed, error) {
 }
 
 // seed writes the secrets that the requests name.
-func (b *bed) seed(ctx context.Context) error {
-	for n := range names {
-		if _, err := b.operator.Put(ctx, fmt.Sprintf("bench/%d", n), map[string]string{"v": text}, nil); err != nil {
+func (b *benchCluster) seed(ctx context.Context) error {
+	for n := range secretCount {
+		if _, err := b.operator.Put(ctx, fmt.Sprintf("bench/%d", n), map[string]string{"v": valuePadding}, nil); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// leader waits for a leader, and returns its number.
-func (b *bed) leader(ctx context.Context) (leader int, err error) {
+// awaitLeader waits for a leader, and returns its number.
+func (b *benchCluster) awaitLeader(ctx context.Context) (leader int, err error) {
 	err = harness.Poll(ctx, func() error {
 		s, err := b.operator.Status(ctx)
 		if err != nil {
@@ -92,12 +92,12 @@ func (b *bed) leader(ctx context.Context) (leader int, err error) {
 	return leader, err
 }
 
-func (b *bed) pid(peer int) int {
-	pid, _, _ := b.Peer(peer).Running()
+func (b *benchCluster) pid(peer int) int {
+	pid, _, _ := b.Peer(peer).PID()
 	return pid
 }
 
-func (b *bed) pids() (all []int) {
+func (b *benchCluster) pids() (all []int) {
 	for i := range b.Peers() {
 		all = append(all, b.pid(i))
 	}
@@ -105,20 +105,20 @@ func (b *bed) pids() (all []int) {
 }
 
 // servers returns the floor, the leader and a follower.
-func (b *bed) servers(ctx context.Context) (floor, leader, follower *server, pids [3]int, err error) {
-	source, err := b.Source(ctx, harness.Superuser)
+func (b *benchCluster) servers(ctx context.Context) (floor, leader, follower *server, pids [3]int, err error) {
+	source, err := b.Source(ctx, harness.SuperuserPath)
 	if err != nil {
 		return
 	}
-	config := source.Client(anybody)
+	config := source.Client(allowAnyID)
 	socket, err := b.Authority.Add("/bench/floor")
 	if err != nil {
 		return
 	}
-	if floor, pids[0], err = startFloor(ctx, socket, config); err != nil {
+	if floor, pids[0], err = startEchoBaseline(ctx, socket, config); err != nil {
 		return
 	}
-	first, err := b.leader(ctx)
+	first, err := b.awaitLeader(ctx)
 	second := (first + 1) % b.Peers()
 	pids[1], pids[2] = b.pid(first), b.pid(second)
 	at := func(peer int) *server {
@@ -127,56 +127,56 @@ func (b *bed) servers(ctx context.Context) (floor, leader, follower *server, pid
 	return floor, at(first), at(second), pids, err
 }
 
-// plan is one kind of load. All kinds take turns, so that what else the machine does hits all.
-type plan struct {
-	name    string
-	to      *server
-	clients int
-	of      func(n int) []byte
-	cpu     func() time.Duration
-	found   []measured
+// loadPlan is one kind of load. All kinds take turns, so that what else the machine does hits all.
+type loadPlan struct {
+	name         string
+	server       *server
+	clients      int
+	nthRequest   func(n int) []byte
+	cpu          func() time.Duration
+	measurements []measurement
 }
 
-func get(s *server) func(int) []byte {
-	return prepared(func(n int) []byte {
+func getRequests(s *server) func(int) []byte {
+	return precomputeRequests(func(n int) []byte {
 		return s.request("POST", types.RouteSecretGet, fmt.Sprintf(`{"path":"bench/%d"}`, n))
 	})
 }
 
-func put(s *server) func(int) []byte {
-	return prepared(func(n int) []byte {
-		return s.request("POST", types.RouteSecretPut, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, text))
+func putRequests(s *server) func(int) []byte {
+	return precomputeRequests(func(n int) []byte {
+		return s.request("POST", types.RouteSecretPut, fmt.Sprintf(`{"path":"bench/%d","values":{"v":"%s"}}`, n, valuePadding))
 	})
 }
 
-func echoed(s *server) func(int) []byte {
-	return prepared(func(int) []byte {
-		return s.request("POST", "/", fmt.Sprintf(`{"path":"bench/1","values":{"v":"%s"}}`, text))
+func echoRequests(s *server) func(int) []byte {
+	return precomputeRequests(func(int) []byte {
+		return s.request("POST", "/", fmt.Sprintf(`{"path":"bench/1","values":{"v":"%s"}}`, valuePadding))
 	})
 }
 
-func prepared(one func(n int) []byte) func(int) []byte {
-	var all [names][]byte
+func precomputeRequests(one func(n int) []byte) func(int) []byte {
+	var all [secretCount][]byte
 	for n := range all {
 		all[n] = one(n)
 	}
-	return func(n int) []byte { return all[n%names] }
+	return func(n int) []byte { return all[n%secretCount] }
 }
 
-func takeTurns(ctx context.Context, r *results, length time.Duration, plans ...*plan) error {
+func runInterleaved(ctx context.Context, r *results, length time.Duration, plans ...*loadPlan) error {
 	for i := range rounds {
 		for _, p := range plans {
-			m, err := p.to.drive(ctx, p.clients, length, p.of, p.cpu)
+			m, err := p.server.runLoad(ctx, p.clients, length, p.nthRequest, p.cpu)
 			if err != nil {
 				return fmt.Errorf("%s: %w", p.name, err)
 			}
-			p.found = append(p.found, m)
+			p.measurements = append(p.measurements, m)
 			fmt.Fprintf(os.Stderr, "round %d of %d: %s: %.0f/s, p50 %s, p99 %s, CPU %s each\n", i+1, rounds, p.name, m.rate, m.p50.Round(time.Microsecond), m.p99.Round(time.Microsecond), m.cpu.Round(time.Microsecond))
 		}
 	}
 	for _, p := range plans {
 		s := series{Name: p.name, Unit: "requests/s"}
-		for _, m := range p.found {
+		for _, m := range p.measurements {
 			s.Values = append(s.Values, m.rate)
 		}
 		r.Series = append(r.Series, s)
@@ -184,26 +184,26 @@ func takeTurns(ctx context.Context, r *results, length time.Duration, plans ...*
 	return nil
 }
 
-// compare returns the median over all rounds of a figure of p, divided by that of the floor.
-func compare(p, floor *plan, of func(measured) float64) float64 {
+// medianRatio returns the median over all rounds of a figure of p, divided by that of the floor.
+func medianRatio(p, floor *loadPlan, of func(measurement) float64) float64 {
 	var ratios []float64
-	for i := range p.found {
-		ratios = append(ratios, of(p.found[i])/of(floor.found[i]))
+	for i := range p.measurements {
+		ratios = append(ratios, of(p.measurements[i])/of(floor.measurements[i]))
 	}
 	return median(ratios)
 }
 
-func middle(p *plan, of func(measured) float64) float64 {
+func medianOf(p *loadPlan, of func(measurement) float64) float64 {
 	var values []float64
-	for _, m := range p.found {
+	for _, m := range p.measurements {
 		values = append(values, of(m))
 	}
 	return median(values)
 }
 
-func rate(m measured) float64 { return m.rate }
-func cpu(m measured) float64  { return m.cpu.Seconds() * 1e3 }
-func p50(m measured) float64  { return m.p50.Seconds() * 1e3 }
+func rate(m measurement) float64 { return m.rate }
+func cpu(m measurement) float64  { return m.cpu.Seconds() * 1e3 }
+func p50(m measurement) float64  { return m.p50.Seconds() * 1e3 }
 
 func (o *options) measureCluster(ctx context.Context, r *results) error {
 	b, err := o.start(ctx)
@@ -218,59 +218,59 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 	if err := b.seed(ctx); err != nil {
 		return err
 	}
-	load := func(name string, to *server, clients int, of func(int) []byte, pids ...int) *plan {
-		return &plan{name: fmt.Sprintf("%s, %d clients", name, clients), to: to, clients: clients, of: of, cpu: cpuOf(pids...)}
+	load := func(name string, to *server, clients int, of func(int) []byte, pids ...int) *loadPlan {
+		return &loadPlan{name: fmt.Sprintf("%s, %d clients", name, clients), server: to, clients: clients, nthRequest: of, cpu: cpuTimeFunc(pids...)}
 	}
 	var (
-		echoes  = load("echo", floor, o.clients, echoed(floor), pids[0])
-		reads   = load("reads at the leader", leader, o.clients, get(leader), pids[1])
-		others  = load("reads at a follower", follower, o.clients, get(follower), pids[2])
-		writes  = load("writes at the leader", leader, o.clients, put(leader), b.pids()...)
-		echo1   = load("echo", floor, 1, echoed(floor), pids[0])
-		read1   = load("reads at the leader", leader, 1, get(leader), pids[1])
-		other1  = load("reads at a follower", follower, 1, get(follower), pids[2])
-		write1  = load("writes at the leader", leader, 1, put(leader), b.pids()...)
-		leader1 = cpuOf(pids[1])
+		echoes  = load("echo", floor, o.clients, echoRequests(floor), pids[0])
+		reads   = load("reads at the leader", leader, o.clients, getRequests(leader), pids[1])
+		others  = load("reads at a follower", follower, o.clients, getRequests(follower), pids[2])
+		writes  = load("writes at the leader", leader, o.clients, putRequests(leader), b.pids()...)
+		echo1   = load("echo", floor, 1, echoRequests(floor), pids[0])
+		read1   = load("reads at the leader", leader, 1, getRequests(leader), pids[1])
+		other1  = load("reads at a follower", follower, 1, getRequests(follower), pids[2])
+		write1  = load("writes at the leader", leader, 1, putRequests(leader), b.pids()...)
+		leader1 = cpuTimeFunc(pids[1])
 	)
-	if err := takeTurns(ctx, r, o.round, echoes, reads, others, writes, echo1, read1, other1, write1); err != nil {
+	if err := runInterleaved(ctx, r, o.roundDuration, echoes, reads, others, writes, echo1, read1, other1, write1); err != nil {
 		return err
 	}
-	r.add("echo over mutual TLS, the floor, all clients", middle(echoes, rate), "requests/s")
-	r.atMost("CPU of the leader for a read, in echoes", compare(reads, echoes, cpu), "", 2)
-	r.atMost("CPU of a follower for a read, in echoes", compare(others, echoes, cpu), "", 2.2)
-	r.atLeast("reads at the leader, of the floor", compare(reads, echoes, rate), "", 0.6)
-	r.atLeast("reads at a follower, of the floor", compare(others, echoes, rate), "", 0.45)
-	r.add("reads at the leader, all clients", middle(reads, rate), "requests/s")
-	r.atLeast("writes at the leader, all clients", middle(writes, rate), "requests/s", writesAim)
-	r.atMost("one client: a read at the leader, in round trips of the echo", compare(read1, echo1, p50), "", 3)
-	r.atMost("one client: a read at a follower, in round trips of the echo", compare(other1, echo1, p50), "", 3)
-	r.atMost("one client: a write", middle(write1, p50), "ms", 1.6)
-	r.atMost("one client: CPU of all peers for a write", middle(write1, cpu), "ms", 1.5)
+	r.add("echo over mutual TLS, the floor, all clients", medianOf(echoes, rate), "requests/s")
+	r.addWithMax("CPU of the leader for a read, in echoes", medianRatio(reads, echoes, cpu), "", 2)
+	r.addWithMax("CPU of a follower for a read, in echoes", medianRatio(others, echoes, cpu), "", 2.2)
+	r.addWithMin("reads at the leader, of the floor", medianRatio(reads, echoes, rate), "", 0.6)
+	r.addWithMin("reads at a follower, of the floor", medianRatio(others, echoes, rate), "", 0.45)
+	r.add("reads at the leader, all clients", medianOf(reads, rate), "requests/s")
+	r.addWithMin("writes at the leader, all clients", medianOf(writes, rate), "requests/s", targetWritesPerSecond)
+	r.addWithMax("one client: a read at the leader, in round trips of the echo", medianRatio(read1, echo1, p50), "", 3)
+	r.addWithMax("one client: a read at a follower, in round trips of the echo", medianRatio(other1, echo1, p50), "", 3)
+	r.addWithMax("one client: a write", medianOf(write1, p50), "ms", 1.6)
+	r.addWithMax("one client: CPU of all peers for a write", medianOf(write1, cpu), "ms", 1.5)
 	const idle = 10 * time.Second
 	used := leader1()
 	if err := pause(ctx, idle); err != nil {
 		return err
 	}
-	r.atMost("an idle leader", 100*(leader1()-used).Seconds()/idle.Seconds(), "% of a core", 1)
-	if err := b.costs(ctx, r, leader, follower); err != nil {
+	r.addWithMax("an idle leader", 100*(leader1()-used).Seconds()/idle.Seconds(), "% of a core", 1)
+	if err := b.measureCosts(ctx, r, leader, follower); err != nil {
 		return err
 	}
-	if err := b.fsyncs(ctx, r, leader); err != nil {
+	if err := b.measureFsyncs(ctx, r, leader); err != nil {
 		return fmt.Errorf("counting fsyncs: %w", err)
 	}
-	if err := b.versions(ctx, r, o, leader); err != nil {
+	if err := b.measureManyVersions(ctx, r, o, leader); err != nil {
 		return fmt.Errorf("many versions: %w", err)
 	}
 	if !o.full {
 		return nil
 	}
-	if err := failover(ctx, r, b); err != nil {
+	if err := measureFailover(ctx, r, b); err != nil {
 		return fmt.Errorf("failover: %w", err)
 	}
-	if err := b.elections(ctx, r, o); err != nil {
+	if err := b.measureElections(ctx, r, o); err != nil {
 		return fmt.Errorf("full load: %w", err)
 	}
-	if err := b.policies(ctx, r, o); err != nil {
+	if err := b.measureManyPolicies(ctx, r, o); err != nil {
 		return fmt.Errorf("many policies: %w", err)
 	}
 	b.close()
@@ -278,22 +278,22 @@ func (o *options) measureCluster(ctx context.Context, r *results) error {
 }
 
 // peersFor returns all peers as servers for the identity with this path. The leader is the first.
-func (b *bed) peersFor(ctx context.Context, path string) (all []*server, err error) {
+func (b *benchCluster) peersFor(ctx context.Context, path string) (all []*server, err error) {
 	source, err := b.Source(ctx, path)
 	if err != nil {
 		return nil, err
 	}
-	leader, err := b.leader(ctx)
+	leader, err := b.awaitLeader(ctx)
 	for i := range b.Peers() {
 		address := strings.TrimPrefix(b.APIs((leader + i) % b.Peers())[0], "https://")
-		all = append(all, &server{address: address, config: source.Client(anybody)})
+		all = append(all, &server{address: address, config: source.Client(allowAnyID)})
 	}
 	return all, err
 }
 
-// elections counts the elections while all clients read and write at all peers.
-func (b *bed) elections(ctx context.Context, r *results, o *options) error {
-	peers, err := b.peersFor(ctx, harness.Superuser)
+// measureElections counts the elections while all clients read and write at all peers.
+func (b *benchCluster) measureElections(ctx context.Context, r *results, o *options) error {
+	peers, err := b.peersFor(ctx, harness.SuperuserPath)
 	if err != nil {
 		return err
 	}
@@ -301,9 +301,9 @@ func (b *bed) elections(ctx context.Context, r *results, o *options) error {
 	if err != nil {
 		return err
 	}
-	reads, writes := get(peers[0]), put(peers[0])
-	end := time.Now().Add(o.steady)
-	failed, err := spread(ctx, peers, o.clients, func(n int) []byte {
+	reads, writes := getRequests(peers[0]), putRequests(peers[0])
+	end := time.Now().Add(o.steadyDuration)
+	failed, err := runLoadAcross(ctx, peers, o.clients, func(n int) []byte {
 		switch {
 		case time.Now().After(end):
 			return nil
@@ -319,8 +319,8 @@ func (b *bed) elections(ctx context.Context, r *results, o *options) error {
 	if err != nil {
 		return err
 	}
-	r.atMost(fmt.Sprintf("elections in %.0f s of full load", o.steady.Seconds()), float64(after.Term)-float64(before.Term), "", 0)
-	r.atMost("… requests that failed", float64(failed), "", 0)
+	r.addWithMax(fmt.Sprintf("elections in %.0f s of full load", o.steadyDuration.Seconds()), float64(after.Term)-float64(before.Term), "", 0)
+	r.addWithMax("… requests that failed", float64(failed), "", 0)
 	return nil
 }
 
@@ -333,11 +333,11 @@ func pause(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// failover kills the leader 30 times, and measures the time until the others acknowledge a write.
-func failover(ctx context.Context, r *results, b *bed) error {
+// measureFailover kills the leader 30 times, and measures the time until the others acknowledge a write.
+func measureFailover(ctx context.Context, r *results, b *benchCluster) error {
 	var rest [3]*client.Client
 	for i := range rest {
-		cl, done, err := b.Client(ctx, harness.Superuser, (i+1)%3, (i+2)%3)
+		cl, done, err := b.Client(ctx, harness.SuperuserPath, (i+1)%3, (i+2)%3)
 		if err != nil {
 			return err
 		}
@@ -346,12 +346,12 @@ func failover(ctx context.Context, r *results, b *bed) error {
 	}
 	var times []float64
 	for range 30 {
-		leader, err := b.leader(ctx)
+		leader, err := b.awaitLeader(ctx)
 		if err != nil {
 			return err
 		}
 		write := func() error {
-			_, err := rest[leader].Put(ctx, "failover", map[string]string{"v": text}, nil)
+			_, err := rest[leader].Put(ctx, "failover", map[string]string{"v": valuePadding}, nil)
 			return err
 		}
 		if err := write(); err != nil { // it connects
@@ -368,12 +368,12 @@ func failover(ctx context.Context, r *results, b *bed) error {
 		if err := b.Peer(leader).Start(); err != nil {
 			return err
 		}
-		if err := harness.Poll(ctx, func() error { return b.Whole(ctx, b.operator) }); err != nil {
+		if err := harness.Poll(ctx, func() error { return b.CheckConverged(ctx, b.operator) }); err != nil {
 			return err
 		}
 	}
 	r.Series = append(r.Series, series{Name: "from a kill of the leader to the next write", Unit: "s", Values: times})
-	r.atMost("from a kill of the leader to the next write, p50 of 30", median(times), "s", 0.9)
-	r.atMost("… at most", slices.Max(times), "s", 1.4)
+	r.addWithMax("from a kill of the leader to the next write, p50 of 30", median(times), "s", 0.9)
+	r.addWithMax("… at most", slices.Max(times), "s", 1.4)
 	return nil
 }

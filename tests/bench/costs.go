@@ -13,16 +13,16 @@ import (
 	"time"
 )
 
-// counted has what a peer has done since its start.
-type counted struct {
+// peerCounters has what a peer has done since its start.
+type peerCounters struct {
 	allocations float64 // on its heap
-	calls       float64 // of the system, that read or write
+	ioSyscalls  float64 // of the system, that read or write
 	auditSyncs  float64
 	proposals   float64 // that were applied
 }
 
-func (b *bed) counted(ctx context.Context, peer int) (c counted, err error) {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.Metrics(peer)+"/metrics", nil)
+func (b *benchCluster) readCounters(ctx context.Context, peer int) (c peerCounters, err error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.MetricsAddress(peer)+"/metrics", nil)
 	if err != nil {
 		return c, err
 	}
@@ -45,20 +45,20 @@ func (b *bed) counted(ctx context.Context, peer int) (c counted, err error) {
 	for line := range strings.Lines(string(text)) {
 		if name, value, _ := strings.Cut(line, ": "); name == "syscr" || name == "syscw" {
 			n, _ := strconv.ParseFloat(strings.TrimSpace(value), 64)
-			c.calls += n
+			c.ioSyscalls += n
 		}
 	}
-	if c.allocations == 0 || c.calls == 0 {
+	if c.allocations == 0 || c.ioSyscalls == 0 {
 		err = errors.New("the system does not tell what a peer has done")
 	}
 	return c, err
 }
 
-// costs measures what hardly depends on the machine: what one peer does for one request of one client.
+// measureCosts measures what hardly depends on the machine: what one peer does for one request of one client.
 // A change that exceeds these limits has made every request dearer.
-func (b *bed) costs(ctx context.Context, r *results, leader, follower *server) error {
+func (b *benchCluster) measureCosts(ctx context.Context, r *results, leader, follower *server) error {
 	const requests = 3000
-	first, err := b.leader(ctx)
+	first, err := b.awaitLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -69,16 +69,16 @@ func (b *bed) costs(ctx context.Context, r *results, leader, follower *server) e
 		of                 func(int) []byte
 		allocations, calls float64 // limits
 	}{
-		{"a read at the leader", first, leader, get(leader), 125, 8.5},
-		{"a read at a follower", (first + 1) % b.Peers(), follower, get(follower), 115, 12},
-		{"a write at the leader", first, leader, put(leader), 460, 20},
+		{"a read at the leader", first, leader, getRequests(leader), 125, 8.5},
+		{"a read at a follower", (first + 1) % b.Peers(), follower, getRequests(follower), 115, 12},
+		{"a write at the leader", first, leader, putRequests(leader), 460, 20},
 	} {
 		c, err := x.to.dial(ctx)
 		if err != nil {
 			return err
 		}
 		defer c.tls.Close()
-		before, err := b.counted(ctx, x.peer)
+		before, err := b.readCounters(ctx, x.peer)
 		if err != nil {
 			return err
 		}
@@ -87,48 +87,48 @@ func (b *bed) costs(ctx context.Context, r *results, leader, follower *server) e
 				return fmt.Errorf("%s: %w", x.what, err)
 			}
 		}
-		after, err := b.counted(ctx, x.peer)
+		after, err := b.readCounters(ctx, x.peer)
 		if err != nil {
 			return err
 		}
-		r.atMost("allocations for "+x.what, (after.allocations-before.allocations)/requests, "", x.allocations)
-		r.atMost("… calls of the system that read or write", (after.calls-before.calls)/requests, "", x.calls)
+		r.addWithMax("allocations for "+x.what, (after.allocations-before.allocations)/requests, "", x.allocations)
+		r.addWithMax("… calls of the system that read or write", (after.ioSyscalls-before.ioSyscalls)/requests, "", x.calls)
 	}
 	return nil
 }
 
-// fsyncs counts how often a write of one client waits for the leader's disk. Each of its proposals
+// measureFsyncs counts how often a write of one client waits for the leader's disk. Each of its proposals
 // is one commit of the log.
-func (b *bed) fsyncs(ctx context.Context, r *results, leader *server) error {
+func (b *benchCluster) measureFsyncs(ctx context.Context, r *results, leader *server) error {
 	const (
 		writes    = 500
 		perCommit = 2 // bbolt syncs the new pages, and then the page that points to them
 	)
-	peer, err := b.leader(ctx)
+	peer, err := b.awaitLeader(ctx)
 	if err != nil {
 		return err
 	}
-	before, err := b.counted(ctx, peer)
+	before, err := b.readCounters(ctx, peer)
 	if err != nil {
 		return err
 	}
-	if _, err := spread(ctx, []*server{leader}, 1, upTo(writes, put(leader))); err != nil {
+	if _, err := runLoadAcross(ctx, []*server{leader}, 1, limitRequests(writes, putRequests(leader))); err != nil {
 		return err
 	}
-	after, err := b.counted(ctx, peer)
+	after, err := b.readCounters(ctx, peer)
 	if err != nil {
 		return err
 	}
 	each := func(count float64) float64 { return math.Round(10*count/writes) / 10 } // without the rare anchors
 	audit, log := each(after.auditSyncs-before.auditSyncs), each(after.proposals-before.proposals)
-	r.atMost("one client: durable steps that a write waits for, in the audit log and the Raft log", audit+log, "", 2)
+	r.addWithMax("one client: durable steps that a write waits for, in the audit log and the Raft log", audit+log, "", 2)
 	r.add("… as fsyncs of the leader, with two for a commit of the Raft log", audit+perCommit*log, "")
 	return nil
 }
 
-// check fails if requests have become dearer. The limits for processor time are wide, because other
+// checkCostLimits fails if requests have become dearer. The limits for processor time are wide, because other
 // processes may be busy.
-func (o *options) check(ctx context.Context, r *results) error {
+func (o *options) checkCostLimits(ctx context.Context, r *results) error {
 	b, err := o.start(ctx)
 	if err != nil {
 		return err
@@ -141,16 +141,16 @@ func (o *options) check(ctx context.Context, r *results) error {
 	if err := b.seed(ctx); err != nil {
 		return err
 	}
-	if err := b.costs(ctx, r, leader, follower); err != nil {
+	if err := b.measureCosts(ctx, r, leader, follower); err != nil {
 		return err
 	}
-	echoes := &plan{name: "echo", to: floor, clients: o.clients, of: echoed(floor), cpu: cpuOf(pids[0])}
-	reads := &plan{name: "reads at the leader", to: leader, clients: o.clients, of: get(leader), cpu: cpuOf(pids[1])}
-	others := &plan{name: "reads at a follower", to: follower, clients: o.clients, of: get(follower), cpu: cpuOf(pids[2])}
-	if err := takeTurns(ctx, r, time.Second, echoes, reads, others); err != nil {
+	echoes := &loadPlan{name: "echo", server: floor, clients: o.clients, nthRequest: echoRequests(floor), cpu: cpuTimeFunc(pids[0])}
+	reads := &loadPlan{name: "reads at the leader", server: leader, clients: o.clients, nthRequest: getRequests(leader), cpu: cpuTimeFunc(pids[1])}
+	others := &loadPlan{name: "reads at a follower", server: follower, clients: o.clients, nthRequest: getRequests(follower), cpu: cpuTimeFunc(pids[2])}
+	if err := runInterleaved(ctx, r, time.Second, echoes, reads, others); err != nil {
 		return err
 	}
-	r.atMost("CPU of the leader for a read, in echoes", compare(reads, echoes, cpu), "", 4)
-	r.atMost("CPU of a follower for a read, in echoes", compare(others, echoes, cpu), "", 4.5)
-	return r.missed()
+	r.addWithMax("CPU of the leader for a read, in echoes", medianRatio(reads, echoes, cpu), "", 4)
+	r.addWithMax("CPU of a follower for a read, in echoes", medianRatio(others, echoes, cpu), "", 4.5)
+	return r.missedTargets()
 }

@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	// restored is the number of secrets for which a restore has aims.
-	restored = 100_000
-	// peerMemory is the memory in MiB with which a peer must carry a million secrets.
-	peerMemory = 4096
+	// restoreTargetSecrets is the number of secrets for which a restore has aims.
+	restoreTargetSecrets = 100_000
+	// peerMemoryLimitMiB is the memory in MiB with which a peer must carry a million secrets.
+	peerMemoryLimitMiB = 4096
 )
 
 // measureLarge measures a cluster with many secrets.
@@ -37,11 +37,11 @@ func (o *options) measureLarge(ctx context.Context, r *results) error {
 		return err
 	}
 	defer b.close()
-	first := max(names, min(restored, o.secrets/2))
+	first := max(secretCount, min(restoreTargetSecrets, o.secrets/2))
 	if err := b.fill(ctx, "first", first); err != nil {
 		return err
 	}
-	if err := b.restores(ctx, r, first); err != nil {
+	if err := b.measureRestores(ctx, r, first); err != nil {
 		return fmt.Errorf("restoring: %w", err)
 	}
 	of := func(text string) string { return fmt.Sprintf("%d secrets: %s", o.secrets, text) }
@@ -49,9 +49,9 @@ func (o *options) measureLarge(ctx context.Context, r *results) error {
 		name string
 		run  func() error
 	}{
-		{"the load", func() error { return b.load(ctx, r, o.secrets-first, of) }},
-		{"the snapshots", func() error { return b.readsWhileSaving(ctx, r, o, of) }},
-		{"the restart", func() error { return b.restart(ctx, r, of) }},
+		{"the load", func() error { return b.measureBulkLoad(ctx, r, o.secrets-first, of) }},
+		{"the snapshots", func() error { return b.measureReadsDuringSnapshot(ctx, r, o, of) }},
+		{"the restart", func() error { return b.measureRestart(ctx, r, of) }},
 		{"the restore", func() error {
 			took, _, err := b.restore(ctx, 1)
 			if err == nil {
@@ -68,14 +68,14 @@ func (o *options) measureLarge(ctx context.Context, r *results) error {
 			return fmt.Errorf("%s: %w", of(step.name), err)
 		}
 		what := of("greatest memory of a peer during " + step.name)
-		r.atMost(what, slices.Max(used), "MiB", peerMemory)
+		r.addWithMax(what, slices.Max(used), "MiB", peerMemoryLimitMiB)
 		r.Series = append(r.Series, series{Name: what, Unit: "MiB", Values: used})
 	}
 	return nil
 }
 
-// load adds secrets at full speed.
-func (b *bed) load(ctx context.Context, r *results, secrets int, of func(string) string) error {
+// measureBulkLoad adds secrets at full speed.
+func (b *benchCluster) measureBulkLoad(ctx context.Context, r *results, secrets int, of func(string) string) error {
 	began := time.Now()
 	if err := b.fill(ctx, "more", secrets); err != nil {
 		return err
@@ -89,9 +89,9 @@ func (b *bed) load(ctx context.Context, r *results, secrets int, of func(string)
 	return nil
 }
 
-// restart kills a follower and starts it again.
-func (b *bed) restart(ctx context.Context, r *results, of func(string) string) error {
-	leader, err := b.leader(ctx)
+// measureRestart kills a follower and starts it again.
+func (b *benchCluster) measureRestart(ctx context.Context, r *results, of func(string) string) error {
+	leader, err := b.awaitLeader(ctx)
 	if err != nil {
 		return err
 	}
@@ -103,7 +103,7 @@ func (b *bed) restart(ctx context.Context, r *results, of func(string) string) e
 	if err := b.Peer(follower).Start(); err != nil {
 		return err
 	}
-	cl, done, err := b.Client(ctx, harness.Superuser, follower)
+	cl, done, err := b.Client(ctx, harness.SuperuserPath, follower)
 	if err != nil {
 		return err
 	}
@@ -112,14 +112,14 @@ func (b *bed) restart(ctx context.Context, r *results, of func(string) string) e
 		return err
 	}
 	r.add(of("a killed follower, from its start to its first answer"), time.Since(began).Seconds(), "s")
-	r.add(of("its greatest memory until then"), memory(b.pid(follower), "VmHWM"), "MiB")
+	r.add(of("its greatest memory until then"), processMemoryMiB(b.pid(follower), "VmHWM"), "MiB")
 	return nil
 }
 
 // fill writes secrets of 256 bytes.
-func (b *bed) fill(ctx context.Context, prefix string, secrets int) error {
+func (b *benchCluster) fill(ctx context.Context, prefix string, secrets int) error {
 	const batch, writers = 64, 32
-	value := secret.Values{"v": secret.Text(text)}
+	value := secret.Values{"v": secret.Text(valuePadding)}
 	var next atomic.Int64
 	errs := make([]error, writers)
 	var wait sync.WaitGroup
@@ -138,22 +138,22 @@ func (b *bed) fill(ctx context.Context, prefix string, secrets int) error {
 	return errors.Join(errs...)
 }
 
-// restores measures the best and the worst case of a restore: one secret has changed, or all have.
-func (b *bed) restores(ctx context.Context, r *results, secrets int) error {
+// measureRestores measures the best and the worst case of a restore: one secret has changed, or all have.
+func (b *benchCluster) measureRestores(ctx context.Context, r *results, secrets int) error {
 	for _, changed := range []int{1, secrets} {
 		took, added, err := b.restore(ctx, changed)
 		if err != nil {
 			return err
 		}
-		r.atMost(fmt.Sprintf("restore of the running cluster, %d secrets, %d changed", secrets, changed), took.Seconds(), "s", 3)
-		r.atMost("… what it adds to the greatest memory of a peer", added, "MiB", 100)
+		r.addWithMax(fmt.Sprintf("restore of the running cluster, %d secrets, %d changed", secrets, changed), took.Seconds(), "s", 3)
+		r.addWithMax("… what it adds to the greatest memory of a peer", added, "MiB", 100)
 	}
 	return nil
 }
 
 // restore changes some secrets, and then restores the previous state from the archive. took is the
 // time after the confirmation. added is the growth of the memory in MiB, with that for the plan.
-func (b *bed) restore(ctx context.Context, changed int) (took time.Duration, added float64, err error) {
+func (b *benchCluster) restore(ctx context.Context, changed int) (took time.Duration, added float64, err error) {
 	mark, err := b.operator.Put(ctx, "mark", map[string]string{"v": "then"}, nil)
 	if err != nil {
 		return 0, 0, err
@@ -173,11 +173,11 @@ func (b *bed) restore(ctx context.Context, changed int) (took time.Duration, add
 }
 
 // awaitArchive waits until the archive has the log up to index.
-func (b *bed) awaitArchive(ctx context.Context, index uint64) error {
+func (b *benchCluster) awaitArchive(ctx context.Context, index uint64) error {
 	return harness.Poll(ctx, func() error {
 		s, err := b.operator.Status(ctx)
 		for _, p := range s.Peers {
-			if p.Archive != nil && p.Archive.Shipped >= index {
+			if p.Archive != nil && p.Archive.ShippedIndex >= index {
 				return nil
 			}
 		}
@@ -187,10 +187,10 @@ func (b *bed) awaitArchive(ctx context.Context, index uint64) error {
 
 // watchMemory notes the resident memory of the largest peer ten times a second. stop returns the
 // figures in MiB, at least one.
-func (b *bed) watchMemory() (stop func() []float64) {
+func (b *benchCluster) watchMemory() (stop func() []float64) {
 	most := func() (mib float64) {
 		for _, pid := range b.pids() {
-			mib = max(mib, memory(pid, "VmRSS"))
+			mib = max(mib, processMemoryMiB(pid, "VmRSS"))
 		}
 		return math.Round(mib)
 	}
@@ -208,8 +208,8 @@ func (b *bed) watchMemory() (stop func() []float64) {
 	return func() []float64 { return <-result }
 }
 
-// memory returns a figure of a process in MiB.
-func memory(pid int, figure string) float64 {
+// processMemoryMiB returns a figure of a process in MiB.
+func processMemoryMiB(pid int, figure string) float64 {
 	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	_, rest, _ := strings.Cut(string(text), figure+":")
 	kib, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
@@ -217,14 +217,14 @@ func memory(pid int, figure string) float64 {
 	return n / 1024
 }
 
-// readsWhileSaving compares reads at the leader during a whole snapshot into the archive with those
+// measureReadsDuringSnapshot compares reads at the leader during a whole snapshot into the archive with those
 // before it.
-func (b *bed) readsWhileSaving(ctx context.Context, r *results, o *options, of func(string) string) error {
-	peers, err := b.peersFor(ctx, harness.Superuser)
+func (b *benchCluster) measureReadsDuringSnapshot(ctx context.Context, r *results, o *options, of func(string) string) error {
+	peers, err := b.peersFor(ctx, harness.SuperuserPath)
 	if err != nil {
 		return err
 	}
-	read := prepared(func(n int) []byte {
+	read := precomputeRequests(func(n int) []byte {
 		return peers[0].request("POST", types.RouteSecretGet, fmt.Sprintf(`{"path":"first/%d/%d"}`, n, n))
 	})
 	var ratios []float64
@@ -234,7 +234,7 @@ func (b *bed) readsWhileSaving(ctx context.Context, r *results, o *options, of f
 		if _, err := b.operator.Put(ctx, "mark", map[string]string{"v": "again"}, nil); err != nil {
 			return err
 		}
-		before, err := peers[0].rateDuring(ctx, o.clients, read, func() error { return pause(ctx, 3*o.round) })
+		before, err := peers[0].rateDuring(ctx, o.clients, read, func() error { return pause(ctx, 3*o.roundDuration) })
 		if err != nil {
 			return err
 		}
@@ -250,7 +250,7 @@ func (b *bed) readsWhileSaving(ctx context.Context, r *results, o *options, of f
 		ratios = append(ratios, during/before)
 	}
 	r.Series = append(r.Series, series{Name: of("reads during a snapshot, of those without one"), Values: ratios})
-	r.atLeast(of("reads while a snapshot is written, of those without one"), median(ratios), "", 0.8)
+	r.addWithMin(of("reads while a snapshot is written, of those without one"), median(ratios), "", 0.8)
 	r.add(of("that snapshot"), took.Seconds(), "s")
 	return nil
 }

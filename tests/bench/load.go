@@ -85,25 +85,25 @@ func (c *conn) do(request []byte) error {
 	return nil
 }
 
-// measured is what one round of load brought.
-type measured struct {
+// measurement is what one round of load brought.
+type measurement struct {
 	rate     float64 // requests per second
 	p50, p99 time.Duration
 	cpu      time.Duration // of the given processes, for each request
 }
 
-// drive lets clients send requests for some time. of returns the n-th request. cpu tells what the
+// runLoad lets clients send requests for some time. of returns the n-th request. cpu tells what the
 // processes of interest have used until now.
-func (s *server) drive(ctx context.Context, clients int, length time.Duration, of func(n int) []byte, cpu func() time.Duration) (measured, error) {
+func (s *server) runLoad(ctx context.Context, clients int, length time.Duration, of func(n int) []byte, cpu func() time.Duration) (measurement, error) {
 	conns := make([]*conn, clients)
 	for i := range conns {
 		c, err := s.dial(ctx)
 		if err != nil {
-			return measured{}, err
+			return measurement{}, err
 		}
 		defer c.tls.Close()
 		if err := c.do(of(i)); err != nil {
-			return measured{}, err
+			return measurement{}, err
 		}
 		conns[i] = c
 	}
@@ -134,15 +134,15 @@ func (s *server) drive(ctx context.Context, clients int, length time.Duration, o
 	wait.Wait()
 	took, used := time.Since(begin), cpu()-used
 	if failed != nil || ctx.Err() != nil {
-		return measured{}, fmt.Errorf("a request failed: %w", errors.Join(failed, ctx.Err()))
+		return measurement{}, fmt.Errorf("a request failed: %w", errors.Join(failed, ctx.Err()))
 	}
 	slices.Sort(times)
-	return measured{float64(len(times)) / took.Seconds(), times[len(times)/2], times[len(times)*99/100], used / time.Duration(len(times))}, nil
+	return measurement{float64(len(times)) / took.Seconds(), times[len(times)/2], times[len(times)*99/100], used / time.Duration(len(times))}, nil
 }
 
-// spread divides the clients among the servers. They send the requests that of returns, until it
+// runLoadAcross divides the clients among the servers. They send the requests that of returns, until it
 // returns nil. spread counts the requests that fail, and retries none.
-func spread(ctx context.Context, servers []*server, clients int, of func(n int) []byte) (failed int64, err error) {
+func runLoadAcross(ctx context.Context, servers []*server, clients int, of func(n int) []byte) (failed int64, err error) {
 	var next, failures atomic.Int64
 	var wait sync.WaitGroup
 	errs := make([]error, clients)
@@ -169,8 +169,8 @@ func spread(ctx context.Context, servers []*server, clients int, of func(n int) 
 	return failures.Load(), errors.Join(ctx.Err(), errors.Join(errs...))
 }
 
-// upTo ends the requests of spread after count of them.
-func upTo(count int, of func(n int) []byte) func(int) []byte {
+// limitRequests ends the requests of spread after count of them.
+func limitRequests(count int, of func(n int) []byte) func(int) []byte {
 	return func(n int) []byte {
 		if n >= count {
 			return nil
@@ -193,7 +193,7 @@ func (s *server) rateDuring(ctx context.Context, clients int, of func(n int) []b
 		took = time.Since(began)
 		done <- err
 	}()
-	failed, err := spread(ctx, []*server{s}, clients, func(n int) []byte {
+	failed, err := runLoadAcross(ctx, []*server{s}, clients, func(n int) []byte {
 		if len(done) > 0 {
 			return nil
 		}

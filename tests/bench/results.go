@@ -40,11 +40,11 @@ func (r *results) add(what string, value float64, unit string) {
 	r.Rows = append(r.Rows, row{What: what, Value: value, Unit: unit})
 }
 
-func (r *results) atMost(what string, value float64, unit string, aim float64) {
+func (r *results) addWithMax(what string, value float64, unit string, aim float64) {
 	r.Rows = append(r.Rows, row{what, value, unit, aim, true})
 }
 
-func (r *results) atLeast(what string, value float64, unit string, aim float64) {
+func (r *results) addWithMin(what string, value float64, unit string, aim float64) {
 	r.Rows = append(r.Rows, row{what, value, unit, aim, false})
 }
 
@@ -56,13 +56,13 @@ func (r row) Target() string {
 	case r.Aim == 0:
 		return ""
 	case r.Most:
-		return "≤ " + figure(r.Aim)
+		return "≤ " + formatValue(r.Aim)
 	}
-	return "≥ " + figure(r.Aim)
+	return "≥ " + formatValue(r.Aim)
 }
 
-// missed returns an error that names the rows which miss their aim.
-func (r *results) missed() (err error) {
+// missedTargets returns an error that names the rows which miss their aim.
+func (r *results) missedTargets() (err error) {
 	for _, row := range r.Rows {
 		if row.Most && row.Value > row.Aim || !row.Most && row.Aim != 0 && row.Value < row.Aim {
 			err = errors.Join(err, fmt.Errorf("%s: %s, and not %s", row.What, row.Figure(), row.Target()))
@@ -72,9 +72,9 @@ func (r *results) missed() (err error) {
 }
 
 // Figure returns the value with its unit.
-func (r row) Figure() string { return strings.TrimSpace(figure(r.Value) + " " + r.Unit) }
+func (r row) Figure() string { return strings.TrimSpace(formatValue(r.Value) + " " + r.Unit) }
 
-func figure(v float64) string {
+func formatValue(v float64) string {
 	if v >= 100 {
 		return fmt.Sprintf("%.0f", v)
 	}
@@ -105,7 +105,7 @@ func (s series) Points() string {
 
 // Range returns the least and the greatest figure of the series.
 func (s series) Range() string {
-	return figure(slices.Min(s.Values)) + " to " + figure(slices.Max(s.Values)) + " " + s.Unit
+	return formatValue(slices.Min(s.Values)) + " to " + formatValue(slices.Max(s.Values)) + " " + s.Unit
 }
 
 // write writes NAME.json and NAME.html.

@@ -88,9 +88,9 @@ func fails(code string) want { return want{code: code} }
 
 func (s sequence) environment() []string {
 	a := s.a
-	env := []string{"SPIFFE_ENDPOINT_SOCKET=" + a.c.Socket(s.path), "SPIKE_NEXUS_API_URL=" + a.c.Address(a.peer), "SPIKE_SPIFFE_SOURCE_TIMEOUT=20s"}
+	env := []string{"SPIFFE_ENDPOINT_SOCKET=" + a.c.WorkloadSocket(s.path), "SPIKE_NEXUS_API_URL=" + a.c.Address(a.peer), "SPIKE_SPIFFE_SOURCE_TIMEOUT=20s"}
 	for _, kind := range []string{"", "_NEXUS", "_KEEPER", "_PILOT", "_BOOTSTRAP", "_LITE_WORKLOAD"} {
-		env = append(env, "SPIKE_TRUST_ROOT"+kind+"="+nodetest.Domain)
+		env = append(env, "SPIKE_TRUST_ROOT"+kind+"="+nodetest.TrustDomain)
 	}
 	var urls []string
 	a.c.Configure(a.peer, func(cfg *node.Config) {
@@ -143,7 +143,7 @@ func TestSlowSDK(t *testing.T) {
 		cfg.Heartbeat = 3 * time.Second
 	}})
 	called := map[string]bool{}
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	peers := []struct {
 		name, constructor string
 		peer              int
@@ -152,7 +152,7 @@ func TestSlowSDK(t *testing.T) {
 		t.Run("sealed "+p.name, func(t *testing.T) { sealed(application{t, c, p.peer, p.constructor, called}) })
 	}
 	c.Bootstrap()
-	c.Ready()
+	c.WaitReady()
 	for _, p := range peers {
 		t.Run(p.name, func(t *testing.T) {
 			a := application{t, c, p.peer, p.constructor, called}
@@ -179,8 +179,8 @@ func TestSlowSDK(t *testing.T) {
 // could miss the leader meanwhile: with the race detector, such a write takes seconds of CPU.
 func TestLargestSecret(t *testing.T) {
 	t.Parallel()
-	c := nodetest.Booted(t, nodetest.Options{Peers: 1, Keepers: 1})
-	application{t, c, 0, "New", map[string]bool{}}.as(nodetest.Role("superuser")).
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1})
+	application{t, c, 0, "New", map[string]bool{}}.as(nodetest.RolePath("superuser")).
 		then("PutSecret", ok(), "sdk/large", map[string]string{"k": strings.Repeat("x", 1<<20)}).
 		then("GetSecret", ok(map[string]any{"data": map[string]string{"k": strings.Repeat("x", 1<<20)}}), "sdk/large").
 		then("PutSecret", fails(badRequest), "sdk/large", map[string]string{"k": strings.Repeat("x", 2<<20)}).
@@ -189,7 +189,7 @@ func TestLargestSecret(t *testing.T) {
 
 // sealed checks that everything but recover and restore returns "not ready".
 func sealed(a application) {
-	a.as(nodetest.Role("superuser")).
+	a.as(nodetest.RolePath("superuser")).
 		then("PutSecret", fails(notReady), "a/b", map[string]string{"k": "v"}).
 		then("GetSecret", fails(notReady), "a/b").
 		then("ListSecretKeys", fails(notReady)).
@@ -199,14 +199,14 @@ func sealed(a application) {
 		then("CipherEncrypt", fails(notReady), []byte("x"), "").
 		run()
 	a.as("/spike/bootstrap").then("Verify", fails(notReady), "text", make([]byte, 12), make([]byte, 44)).run()
-	a.as(nodetest.Role("recover")).then("Recover", fails(notReady)).run()
+	a.as(nodetest.RolePath("recover")).then("Recover", fails(notReady)).run()
 }
 
 func secrets(a application) {
 	t := a.t
 	values := map[string]string{"user": "app", "password": `<p&"ä🔑>`}
 	const path = "sdk/db"
-	a.as(nodetest.Role("superuser")).
+	a.as(nodetest.RolePath("superuser")).
 		then("GetSecret", fails(notFound), path).
 		then("GetSecretMetadata", fails(notFound), path, 0).
 		then("DeleteSecret", fails(notFound), path).
@@ -246,7 +246,7 @@ func secrets(a application) {
 		then("ListPolicies", fails(unauthorized), "", "").
 		then("CipherEncryptStream", fails(unauthorized), []byte("x")).
 		run()
-	su := a.c.Client(nodetest.Role("superuser"))
+	su := a.c.Client(nodetest.RolePath("superuser"))
 	for _, path := range []string{"sdk/db", "sdk/empty"} {
 		if _, err := su.Purge(t.Context(), path); err != nil {
 			t.Error(err)
@@ -287,7 +287,7 @@ func policies(a application) {
 		}
 		return list
 	}
-	su := nodetest.Role("superuser")
+	su := nodetest.RolePath("superuser")
 	a.as(su).
 		then("ListAllPolicies", ok(item())).
 		// Difference: SPIKE answers 500, which the SDK reports as net_peer_connection.
@@ -355,7 +355,7 @@ func ciphers(a application) {
 	}
 	version, nonce, ciphertext := int(stream[0]), stream[1:13], stream[13:]
 	broken := append(bytes.Clone(stream[:len(stream)-1]), stream[len(stream)-1]^1)
-	a.as(nodetest.Role("superuser")).
+	a.as(nodetest.RolePath("superuser")).
 		then("CipherDecryptStream", ok(text), stream).
 		// Difference: a ciphertext of the greatest size can be decrypted (SPIKE: 400).
 		then("CipherDecryptStream", ok(bytes.Repeat([]byte("x"), 65536)), long).
@@ -373,23 +373,23 @@ func ciphers(a application) {
 		then("Contribute", ok(), bytes.Repeat([]byte{7}, 32), "1").
 		run()
 	// Keepers refuse all other identities in the handshake. So the previous call did reach them.
-	a.as(nodetest.Role("superuser")).then("Contribute", fails("net_peer_connection"), bytes.Repeat([]byte{7}, 32), "1").run()
+	a.as(nodetest.RolePath("superuser")).then("Contribute", fails("net_peer_connection"), bytes.Repeat([]byte{7}, 32), "1").run()
 	a.as("/workload/stranger").then("Verify", fails(unauthorized), string(text), nonce, ciphertext).run()
 	a.as(lite).then("GetSecret", fails(unauthorized), "a/b").run()
 }
 
 func recovery(a application) {
-	outcomes := a.as(nodetest.Role("recover")).then("Recover", ok()).run()
+	outcomes := a.as(nodetest.RolePath("recover")).then("Recover", ok()).run()
 	if shards := shardsOf(a.t, outcomes[0]); len(shards) != 3 {
 		a.t.Errorf("%d shards", len(shards))
 	}
 	// Difference: restore is refused on an unsealed cluster (SPIKE: initialises again).
-	a.as(nodetest.Role("restore")).then("Restore", fails(badRequest), 1, shardsOf(a.t, outcomes[0])[1]).run()
+	a.as(nodetest.RolePath("restore")).then("Restore", fails(badRequest), 1, shardsOf(a.t, outcomes[0])[1]).run()
 	// Without the role, the SDK sends no request.
 	for _, method := range []string{"Recover", "Restore"} {
-		s := a.as(nodetest.Role("superuser")).then(method, ok())
+		s := a.as(nodetest.RolePath("superuser")).then(method, ok())
 		if method == "Restore" {
-			s = a.as(nodetest.Role("superuser")).then(method, ok(), 1, [32]byte{1})
+			s = a.as(nodetest.RolePath("superuser")).then(method, ok(), 1, [32]byte{1})
 		}
 		if o := run(a.t, s.environment(), session{a.constructor, s.calls})[0]; !strings.Contains(o.Fatal, "can only be performed from SPIKE Pilot") {
 			a.t.Errorf("%s as superuser: %+v", method, o)
@@ -410,9 +410,9 @@ func shardsOf(t *testing.T, o outcome) map[int][32]byte {
 // unseal the cluster. Each is given to another peer.
 func restore(t *testing.T, c *nodetest.Cluster, called map[string]bool) {
 	at := func(peer int) application { return application{t, c, peer % 3, "New", called} }
-	su := nodetest.Role("superuser")
+	su := nodetest.RolePath("superuser")
 	at(0).as(su).then("PutSecret", ok(), "kept", map[string]string{"k": "v"}).run()
-	shards := shardsOf(t, at(0).as(nodetest.Role("recover")).then("Recover", ok()).run()[0])
+	shards := shardsOf(t, at(0).as(nodetest.RolePath("recover")).then("Recover", ok()).run()[0])
 	for i := range 3 {
 		c.StopKeeper(i)
 		c.Stop(i)
@@ -421,7 +421,7 @@ func restore(t *testing.T, c *nodetest.Cluster, called map[string]bool) {
 		c.StartKeeper(i)
 		c.Start(i)
 	}
-	leader := c.Leader()
+	leader := c.WaitLeader()
 	at(leader).as(su).then("GetSecret", fails(notReady), "kept").run()
 	type status struct {
 		ShardsCollected, ShardsRemaining int
@@ -450,13 +450,13 @@ func restore(t *testing.T, c *nodetest.Cluster, called map[string]bool) {
 			}
 		}
 	}
-	restorer := nodetest.Role("restore")
+	restorer := nodetest.RolePath("restore")
 	at(leader+1).as(restorer).
 		then("Restore", fails(badRequest), 2, shards[1]). // the shares given before still count
 		then("Restore", ok(progress(status{1, 1, false})), 1, shards[1]).
 		run()
 	at(leader).as(restorer).then("Restore", ok(progress(status{2, 0, true})), 3, shards[3]).run()
-	c.Ready()
+	c.WaitReady()
 	for i := range 3 {
 		at(i).as(su).then("GetSecret", ok(map[string]any{"data": map[string]string{"k": "v"}}), "kept").run()
 	}

@@ -21,8 +21,8 @@ func TestLongLossOfEverything(t *testing.T) {
 	address := store.Bucket(t, "archive")
 	address = strings.Replace(address, "s3://archive?", "s3://archive/production/eu?", 1)
 	env := []string{"AWS_ACCESS_KEY_ID=" + store.Access, "AWS_SECRET_ACCESS_KEY=" + store.Secret}
-	c := broken(t, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address, "--archive-snapshot-every", "5s"}, Env: env})
-	super := c.client(harness.Superuser)
+	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address, "--archive-snapshot-every", "5s"}, Env: env})
+	super := c.client(harness.SuperuserPath)
 	load := c.load(super)
 	load.more(200)
 	c.eventually("keys are rotated", func() error { return super.RotateKeys(ctx) })
@@ -33,15 +33,15 @@ func TestLongLossOfEverything(t *testing.T) {
 			c.must(c.Peer(i).Start())
 		}
 	}
-	c.eventually("all peers serve", func() error { return c.Whole(ctx, super) })
+	c.eventually("all peers serve", func() error { return c.CheckConverged(ctx, super) })
 	c.eventually("the cluster is rekeyed", func() error {
 		return super.Rekey(ctx, types.RekeyRequest{Shares: 3, Threshold: 2})
 	})
 	shares := c.recoveryFiles(t)
 	load.more(200)
 	c.eventually("the archive is not behind", func() error {
-		a, err := shipping(super)
-		if err == nil && (a.BehindSeconds >= 1.5 || a.Error != "") {
+		a, err := archiveStatus(super)
+		if err == nil && (a.LagSeconds >= 1.5 || a.Error != "") {
 			err = fmt.Errorf("%+v", a)
 		}
 		return err
@@ -58,7 +58,7 @@ func TestLongLossOfEverything(t *testing.T) {
 		t.Errorf("nothing was pruned: %s", out)
 	}
 	ctl(append([]string{"snapshot", "restore", "--data-dir", c.DataDir(0), "--id", harness.PeerName(0), "--peer-address", c.PeerAddress(0), "--yes"}, open...)...)
-	first := c.beginAgain(shares.requests[0], shares.requests[2])
+	first := c.restoreFromArchive(shares.requests[0], shares.requests[2])
 	load.check(first, end.Add(-2*time.Second))
 	_, err := first.Put(ctx, "afterwards", map[string]string{"v": "1"}, nil)
 	c.must(err)

@@ -24,8 +24,8 @@ func TestLongLossWithFailingStore(t *testing.T) {
 	options := harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address}}
 	other := options
 	other.Voters, other.Args = 1, append(other.Args, "--archive-snapshot-every", "4s")
-	c, neighbour := broken(t, options), broken(t, other)
-	super, beside := c.client(harness.Superuser), neighbour.client(harness.Superuser)
+	c, neighbour := newFaultCluster(t, options), newFaultCluster(t, other)
+	super, beside := c.client(harness.SuperuserPath), neighbour.client(harness.SuperuserPath)
 	load, noise := c.load(super), neighbour.load(beside)
 	bad := []s3server.Rule{
 		{Fault: s3server.SlowDown, Chance: 0.06},
@@ -33,13 +33,13 @@ func TestLongLossWithFailingStore(t *testing.T) {
 		{Fault: s3server.ResetBefore, Chance: 0.04},
 		{Fault: s3server.ResetAfter, Chance: 0.04, Method: "PUT"},
 		{Fault: s3server.FailedAfter, Chance: 0.06, Method: "PUT"},
-		{Fault: s3server.TakenAfter, Chance: 0.06, Method: "PUT"},
+		{Fault: s3server.PreconditionFailedAfter, Chance: 0.06, Method: "PUT"},
 		{Fault: s3server.Conflict, Chance: 0.04, Method: "PUT"},
-		{Fault: s3server.Torn, Chance: 0.06, Method: "LIST"},
+		{Fault: s3server.TruncatedBody, Chance: 0.06, Method: "LIST"},
 		{Fault: s3server.StaleList, Chance: 0.1, Method: "LIST"},
 	}
 	worse := []s3server.Rule{{Fault: s3server.SlowDown, Chance: 0.97, Method: "PUT"}, {Fault: s3server.FailedAfter, Method: "PUT"}}
-	proxy.Do(bad...)
+	proxy.SetRules(bad...)
 	var points []uint64 // in ascending order of time
 	for round := range 3 {
 		load.more(80)
@@ -52,29 +52,29 @@ func TestLongLossWithFailingStore(t *testing.T) {
 			c.eventually("another leads", func() error { return super.TransferLeadership(ctx, harness.PeerName((leader+1)%3)) })
 		}
 		if round == 1 { // for a while every attempt fails
-			proxy.Do(worse...)
+			proxy.SetRules(worse...)
 			c.eventually("uploads fail", func() error {
-				if a, err := shipping(super); err != nil || a.Error != "" {
+				if a, err := archiveStatus(super); err != nil || a.Error != "" {
 					return err
 				}
 				return errors.New("none did")
 			})
 			load.more(40)
-			proxy.Do(bad...)
-			failed, err := shipping(super)
+			proxy.SetRules(bad...)
+			failed, err := archiveStatus(super)
 			c.must(err)
 			c.eventually("and then it goes on", func() error {
-				a, err := shipping(super)
-				if err == nil && (a.Shipped <= failed.Shipped || a.Error != "") {
+				a, err := archiveStatus(super)
+				if err == nil && (a.ShippedIndex <= failed.ShippedIndex || a.Error != "") {
 					err = fmt.Errorf("%+v", a)
 				}
 				if err == nil {
-					points = append(points, a.Shipped)
+					points = append(points, a.ShippedIndex)
 				}
 				return err
 			})
 		}
-		c.eventually("all peers serve", func() error { return c.Whole(ctx, super) })
+		c.eventually("all peers serve", func() error { return c.CheckConverged(ctx, super) })
 		c.eventually("keys are rotated", func() error { return super.RotateKeys(ctx) })
 	}
 	shares, theirs := c.recoveryFiles(t), neighbour.recoveryFiles(t)
@@ -83,13 +83,13 @@ func TestLongLossWithFailingStore(t *testing.T) {
 	var safe time.Time
 	c.eventually("it ships", func() error {
 		asked := time.Now()
-		a, err := shipping(super)
-		if err == nil && (a.Error != "" || a.BehindSeconds > 5) {
+		a, err := archiveStatus(super)
+		if err == nil && (a.Error != "" || a.LagSeconds > 5) {
 			err = fmt.Errorf("%+v", a)
 		}
 		if err == nil {
-			safe = asked.Add(-time.Duration(a.BehindSeconds * float64(time.Second)))
-			t.Logf("shown as lacking: %.1f s; error: %q", a.BehindSeconds, a.Error)
+			safe = asked.Add(-time.Duration(a.LagSeconds * float64(time.Second)))
+			t.Logf("shown as lacking: %.1f s; error: %q", a.LagSeconds, a.Error)
 		}
 		return err
 	})
@@ -102,15 +102,15 @@ func TestLongLossWithFailingStore(t *testing.T) {
 	}
 
 	ctl := spikectl(t, nil)
-	reading := func(address string, k kept) []string {
+	reading := func(address string, k recoveryKit) []string {
 		return []string{"--archive", address, "--cluster", fmt.Sprintf("%x", k.requests[0].Cluster), "--share", k.files[0], "--share", k.files[1], "--identity", k.key}
 	}
 	t.Log(ctl(append([]string{"snapshot", "verify"}, reading(direct, theirs)...)...))
 	for _, p := range points {
 		ctl(append([]string{"snapshot", "verify", "--at", fmt.Sprint(p)}, reading(direct, shares)...)...)
 	}
-	proxy.Do(s3server.Rule{Fault: s3server.SlowDown, Chance: 0.1}, s3server.Rule{Fault: s3server.ResetBefore, Chance: 0.1}, s3server.Rule{Fault: s3server.Torn, Chance: 0.1, Method: "GET"})
+	proxy.SetRules(s3server.Rule{Fault: s3server.SlowDown, Chance: 0.1}, s3server.Rule{Fault: s3server.ResetBefore, Chance: 0.1}, s3server.Rule{Fault: s3server.TruncatedBody, Chance: 0.1, Method: "GET"})
 	ctl(append([]string{"snapshot", "restore", "--data-dir", c.DataDir(0), "--id", harness.PeerName(0), "--peer-address", c.PeerAddress(0), "--yes"}, reading(address, shares)...)...)
-	first := c.beginAgain(shares.requests[0], shares.requests[1])
+	first := c.restoreFromArchive(shares.requests[0], shares.requests[1])
 	load.check(first, safe)
 }

@@ -22,7 +22,7 @@ import (
 
 // archiveLoad writes and purges secrets, and records the time of each acknowledgement.
 type archiveLoad struct {
-	c    *brokenCluster
+	c    *faultCluster
 	stop chan struct{}
 	ctx  context.Context // context of the writes
 	end  func()          // cancels the writes in flight
@@ -32,7 +32,7 @@ type archiveLoad struct {
 	written, purged map[string]time.Time
 }
 
-func (c *brokenCluster) load(super *client.Client) *archiveLoad {
+func (c *faultCluster) load(super *client.Client) *archiveLoad {
 	l := &archiveLoad{c: c, stop: make(chan struct{}), written: map[string]time.Time{}, purged: map[string]time.Time{}}
 	l.ctx, l.end = context.WithCancel(ctx)
 	for w := range 3 {
@@ -129,9 +129,9 @@ func (l *archiveLoad) check(super *client.Client, before time.Time) {
 	t.Logf("of %d writes %d are there, %d of the last moments are not, %d had been purged", len(l.written), kept, lost, len(l.purged))
 }
 
-// beginAgain starts Keepers without shares, and then the peers. The first peer has restored data.
+// restoreFromArchive starts Keepers without shares, and then the peers. The first peer has restored data.
 // The shares unseal it, and the others join.
-func (c *brokenCluster) beginAgain(shares ...types.RestoreRequest) *client.Client {
+func (c *faultCluster) restoreFromArchive(shares ...types.SubmitShareRequest) *client.Client {
 	c.t.Helper()
 	for i := range 3 {
 		c.must(c.Keeper(i).Start())
@@ -148,12 +148,12 @@ func (c *brokenCluster) beginAgain(shares ...types.RestoreRequest) *client.Clien
 			return err
 		})
 	}
-	first := c.client(harness.Superuser, 0)
+	first := c.client(harness.SuperuserPath, 0)
 	for i := 1; i < 3; i++ {
 		c.eventually("a peer joins", func() error { return first.AddMember(ctx, harness.PeerName(i), c.PeerAddress(i)) })
 		c.eventually("and has a vote", func() error { return first.PromoteMember(ctx, harness.PeerName(i)) })
 	}
-	c.eventually("all peers serve the same state", func() error { return c.Whole(ctx, first) })
+	c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, first) })
 	return first
 }
 
@@ -172,29 +172,29 @@ func spikectl(t testing.TB, env []string) func(args ...string) string {
 	}
 }
 
-// shipping returns the archive status of the peer that ships. It returns an error while there is
+// archiveStatus returns the archive status of the peer that ships. It returns an error while there is
 // none, or while its progress is unknown.
-func shipping(super *client.Client) (*types.ArchiveStatus, error) {
+func archiveStatus(super *client.Client) (*types.ArchiveStatus, error) {
 	s, err := status(super)
 	if err != nil {
 		return nil, err
 	}
 	for _, p := range s.Peers {
-		if a := p.Archive; a != nil && a.Active && a.Shipped > 0 {
+		if a := p.Archive; a != nil && a.Active && a.ShippedIndex > 0 {
 			return a, nil
 		}
 	}
 	return nil, errors.New("nobody ships")
 }
 
-// kept are a cluster's recovery shares, in the files of one person.
-type kept struct {
+// recoveryKit are a cluster's recovery shares, in the files of one person.
+type recoveryKit struct {
 	files    []string
 	key      string // file with the private key
-	requests []types.RestoreRequest
+	requests []types.SubmitShareRequest
 }
 
-func (c *brokenCluster) recoveryFiles(t testing.TB) (k kept) {
+func (c *faultCluster) recoveryFiles(t testing.TB) (k recoveryKit) {
 	t.Helper()
 	dir := t.TempDir()
 	identity, err := age.GenerateHybridIdentity()
@@ -214,7 +214,7 @@ func (c *brokenCluster) recoveryFiles(t testing.TB) (k kept) {
 		share, err := file.Open(identity)
 		c.must(err)
 		k.files = append(k.files, name)
-		k.requests = append(k.requests, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		k.requests = append(k.requests, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return k
 }

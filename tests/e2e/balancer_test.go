@@ -23,14 +23,14 @@ func TestBalancer(t *testing.T) {
 	if err != nil {
 		t.Skip("SKIPPED: the configuration of the load balancer is tested only where haproxy is installed")
 	}
-	c := broken(t, harness.Options{Voters: 3})
+	c := newFaultCluster(t, harness.Options{Voters: 3})
 	config, err := os.ReadFile("../../deploy/haproxy/haproxy.cfg")
 	c.must(err)
-	address := free(t)
+	address := freeAddress(t)
 	text := strings.Replace(string(config), "bind :8553", "bind "+address, 1)
 	i := 0
 	text = regexp.MustCompile(`(server \w+) \S+ check port \d+`).ReplaceAllStringFunc(text, func(line string) string {
-		_, metrics, _ := net.SplitHostPort(c.Metrics(i))
+		_, metrics, _ := net.SplitHostPort(c.MetricsAddress(i))
 		api := strings.TrimPrefix(c.APIs(i)[0], "https://")
 		i++
 		return fmt.Sprintf("server %d %s check port %s", i, api, metrics)
@@ -45,10 +45,10 @@ func TestBalancer(t *testing.T) {
 	c.must(balancer.Start())
 	t.Cleanup(func() { balancer.Process.Kill(); balancer.Wait() })
 
-	source, err := c.Source(ctx, harness.Superuser)
+	source, err := c.Source(ctx, harness.SuperuserPath)
 	c.must(err)
 	t.Cleanup(func() { source.Close() })
-	cl, err := client.New(client.Config{Addresses: []string{"https://" + address}, TLS: source.Client(identity.Nexus(harness.TrustDomain))})
+	cl, err := client.New(client.Config{Addresses: []string{"https://" + address}, TLS: source.Client(identity.AuthorizeNexus(harness.TrustDomain))})
 	c.must(err)
 	t.Cleanup(cl.Close)
 	for i := range c.Peers() {
@@ -61,6 +61,6 @@ func TestBalancer(t *testing.T) {
 			t.Errorf("after %d deaths: %v", i+1, values)
 		}
 		c.must(c.Peer(i).Start())
-		c.must(harness.Poll(ctx, func() error { return c.Whole(ctx, cl) }))
+		c.must(harness.Poll(ctx, func() error { return c.CheckConverged(ctx, cl) }))
 	}
 }

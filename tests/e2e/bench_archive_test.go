@@ -39,14 +39,14 @@ func BenchmarkArchive(b *testing.B) {
 	for range b.N {
 		store := s3server.Start(b)
 		address := store.Bucket(b, "archive")
-		c := broken(b, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address, "--archive-snapshot-every", "24h"}})
-		super := c.client(harness.Superuser)
+		c := newFaultCluster(b, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address, "--archive-snapshot-every", "24h"}})
+		super := c.client(harness.SuperuserPath)
 		begin := time.Now()
 		c.fill(super, secrets)
 		b.ReportMetric(float64(secrets)/time.Since(begin).Seconds(), "loaded/s")
 		c.eventually("the archive has caught up", func() error {
-			a, err := shipping(super)
-			if err == nil && a.BehindSeconds > 2 {
+			a, err := archiveStatus(super)
+			if err == nil && a.LagSeconds > 2 {
 				err = fmt.Errorf("%+v", a)
 			}
 			return err
@@ -55,8 +55,8 @@ func BenchmarkArchive(b *testing.B) {
 		steady := c.steadyWrites()
 		var behind []time.Duration
 		c.during(15*time.Second, func() {
-			if a, err := shipping(super); err == nil {
-				behind = append(behind, time.Duration(a.BehindSeconds*float64(time.Second)))
+			if a, err := archiveStatus(super); err == nil {
+				behind = append(behind, time.Duration(a.LagSeconds*float64(time.Second)))
 			}
 		})
 		slices.Sort(behind)
@@ -91,8 +91,8 @@ func BenchmarkArchive(b *testing.B) {
 
 		shares := c.recoveryFiles(b)
 		c.eventually("the archive has caught up", func() error {
-			a, err := shipping(super)
-			if err == nil && a.BehindSeconds > 0 {
+			a, err := archiveStatus(super)
+			if err == nil && a.LagSeconds > 0 {
 				err = fmt.Errorf("%+v", a)
 			}
 			return err
@@ -110,7 +110,7 @@ func BenchmarkArchive(b *testing.B) {
 		b.ReportMetric(time.Since(begin).Seconds(), "s-new-cluster-made")
 		b.ReportMetric(float64(cmd.ProcessState.SysUsage().(*syscall.Rusage).Maxrss)/1024, "MiB-peak-of-restoring")
 		c.must(c.Peer(0).Start())
-		first := c.client(harness.Superuser, 0) // the Keepers still run, so they unseal it
+		first := c.client(harness.SuperuserPath, 0) // the Keepers still run, so they unseal it
 		c.eventually("it serves", func() error {
 			_, _, err := first.Get(ctx, "tenants/1/db-1", 0)
 			return err
@@ -120,7 +120,7 @@ func BenchmarkArchive(b *testing.B) {
 }
 
 // fill writes secrets, many per transaction.
-func (c *brokenCluster) fill(super *client.Client, secrets int) {
+func (c *faultCluster) fill(super *client.Client, secrets int) {
 	const together = 64
 	var wg sync.WaitGroup
 	next := make(chan int)
@@ -145,7 +145,7 @@ func (c *brokenCluster) fill(super *client.Client, secrets int) {
 }
 
 // during calls do ten times a second for the given time.
-func (c *brokenCluster) during(length time.Duration, do func()) {
+func (c *faultCluster) during(length time.Duration, do func()) {
 	end := time.After(length)
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
@@ -167,11 +167,11 @@ type steadyWriter struct {
 	max  time.Duration
 }
 
-func (c *brokenCluster) steadyWrites() *steadyWriter {
+func (c *faultCluster) steadyWrites() *steadyWriter {
 	run, stop := context.WithCancel(ctx)
 	w := &steadyWriter{stop: stop}
 	for i := range 2 {
-		cl := c.client(harness.Superuser, i)
+		cl := c.client(harness.SuperuserPath, i)
 		w.wg.Go(func() {
 			for n := 0; run.Err() == nil; n++ {
 				begin := time.Now()

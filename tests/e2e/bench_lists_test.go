@@ -25,7 +25,7 @@ import (
 // comparison, the other identity also reads in loops.
 func BenchmarkLists(b *testing.B) {
 	const secrets, length = 100_000, 2 * time.Second
-	c := up(b, "--peers", "1", "--keepers", "1")
+	c := startDevCluster(b, "--peers", "1", "--keepers", "1")
 	su := c.client(superuser)
 	var wg sync.WaitGroup
 	indexes := make([]uint64, secrets/50) // of the transactions, with 50 changes each
@@ -105,7 +105,7 @@ func BenchmarkLists(b *testing.B) {
 			}
 			return last, nil
 		}, 1000},
-		{"spike", func() (int64, error) { return ask(superuser, types.WireSecrets+"?action=list", `{}`) }, 16 * secrets},
+		{"spike", func() (int64, error) { return ask(superuser, types.SpikeRouteSecrets+"?action=list", `{}`) }, 16 * secrets},
 		{"wildcard", func() (int64, error) { return ask("workload/lister", types.RouteSecretList, `{}`) }, 1},
 		{"watch", func() (int64, error) { return ask(superuser, types.RouteSecretWatch, behind) }, 1000 * 50},
 		{"watch-wildcard", func() (int64, error) { return ask("workload/lister", types.RouteSecretWatch, behind) }, 1},

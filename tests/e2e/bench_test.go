@@ -30,7 +30,7 @@ var value = map[string]string{"v": strings.Repeat("x", 248)}
 func BenchmarkHundredThousandSecrets(b *testing.B) {
 	const secrets, writers = 100_000, 128
 	for range b.N {
-		c := up(b, "--peers", "1", "--keepers", "1")
+		c := startDevCluster(b, "--peers", "1", "--keepers", "1")
 		cl := c.client(superuser)
 		var next atomic.Int64
 		var wg sync.WaitGroup
@@ -103,24 +103,24 @@ func (c *cluster) pid(name string) int {
 func BenchmarkFailover(b *testing.B) {
 	for _, fault := range []struct {
 		name       string
-		harm, mend func(c *brokenCluster, leader int) error
+		harm, mend func(c *faultCluster, leader int) error
 	}{
-		{"kill", func(c *brokenCluster, leader int) error { return c.Peer(leader).Kill() },
-			func(c *brokenCluster, leader int) error { return c.Peer(leader).Start() }},
-		{"freeze", func(c *brokenCluster, leader int) error { return c.Peer(leader).Freeze() },
-			func(c *brokenCluster, leader int) error { return c.Peer(leader).Thaw() }},
-		{"cut", func(c *brokenCluster, leader int) error {
+		{"kill", func(c *faultCluster, leader int) error { return c.Peer(leader).Kill() },
+			func(c *faultCluster, leader int) error { return c.Peer(leader).Start() }},
+		{"freeze", func(c *faultCluster, leader int) error { return c.Peer(leader).Freeze() },
+			func(c *faultCluster, leader int) error { return c.Peer(leader).Thaw() }},
+		{"cut", func(c *faultCluster, leader int) error {
 			c.Links.Partition([]int{(leader + 1) % 3, (leader + 2) % 3})
 			return nil
 		},
-			func(c *brokenCluster, leader int) error { c.Links.Heal(); return nil }},
+			func(c *faultCluster, leader int) error { c.Links.Heal(); return nil }},
 	} {
 		b.Run(fault.name, func(b *testing.B) {
-			c := broken(b, harness.Options{Voters: 3, Links: true})
-			cl := c.client(harness.Superuser)
+			c := newFaultCluster(b, harness.Options{Voters: 3, LinkProxies: true})
+			cl := c.client(harness.SuperuserPath)
 			var rest [3]*client.Client
 			for i := range rest {
-				rest[i] = c.client(harness.Superuser, (i+1)%3, (i+2)%3)
+				rest[i] = c.client(harness.SuperuserPath, (i+1)%3, (i+2)%3)
 			}
 			var times []float64
 			for range max(b.N, 30) {
@@ -136,7 +136,7 @@ func BenchmarkFailover(b *testing.B) {
 				}
 				times = append(times, time.Since(begin).Seconds())
 				c.must(fault.mend(c, leader))
-				c.eventually("all serve", func() error { return c.Whole(ctx, cl) })
+				c.eventually("all serve", func() error { return c.CheckConverged(ctx, cl) })
 			}
 			slices.Sort(times)
 			b.ReportMetric(times[len(times)/2], "s-p50")
@@ -156,7 +156,7 @@ func BenchmarkSteadyLoad(b *testing.B) {
 		}
 	}
 	for range b.N {
-		c := up(b)
+		c := startDevCluster(b)
 		cl := c.client(superuser)
 		c.leader(cl)
 		before, err := status(cl)
@@ -198,7 +198,7 @@ func BenchmarkSteadyLoad(b *testing.B) {
 // BenchmarkReadAfterWriteElsewhere writes through one peer of an idle cluster and at once reads
 // through another. It reports the latency of that read.
 func BenchmarkReadAfterWriteElsewhere(b *testing.B) {
-	c := up(b)
+	c := startDevCluster(b)
 	leader := c.leader(c.client(superuser))
 	writer, reader := c.client(superuser, (leader+1)%3), c.client(superuser, (leader+2)%3)
 	var times []float64
@@ -223,7 +223,7 @@ func BenchmarkReadAfterWriteElsewhere(b *testing.B) {
 // echo over mutual TLS for comparison, and the greatest growth of the peer's memory.
 func BenchmarkStream(b *testing.B) {
 	const size = 1 << 30
-	c := up(b)
+	c := startDevCluster(b)
 	cl := c.client(superuser, 0)
 	rate := func(b *testing.B, do func() (io.ReadCloser, error), want func(int64) bool) float64 {
 		b.Helper()

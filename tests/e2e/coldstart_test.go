@@ -33,12 +33,12 @@ func TestSlowColdStart(t *testing.T) {
 		t.Fatal(err)
 	}
 	env := []string{"AWS_ACCESS_KEY_ID=" + store.Access, "AWS_SECRET_ACCESS_KEY=" + store.Secret}
-	c := broken(t, harness.Options{Voters: 3, Keepers: 3, Binaries: dir, Failpoints: true, Args: []string{"--config", config}, Env: env})
+	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Binaries: dir, Failpoints: true, Args: []string{"--config", config}, Env: env})
 	// For all later starts.
 	c.must(os.WriteFile(config, []byte(settings+"restore_latest: true\n"), 0o600))
-	for _, step := range []failpoint.Name{"", failpoint.ClusterColdClaimed, failpoint.ClusterColdSeeded, failpoint.ClusterColdTakeIn} {
+	for _, step := range []failpoint.Name{"", failpoint.ClusterColdClaimed, failpoint.ClusterColdSeeded, failpoint.ClusterColdAddPeers} {
 		// An older client would get one error about an unknown outcome.
-		super := c.client(harness.Superuser)
+		super := c.client(harness.SuperuserPath)
 		load := c.load(super)
 		load.more(100)
 		if step == "" {
@@ -47,8 +47,8 @@ func TestSlowColdStart(t *testing.T) {
 		var end time.Time // the status says nothing about what comes after its request
 		c.eventually("the archive is not behind", func() error {
 			end = time.Now()
-			a, err := shipping(super)
-			if err == nil && (a.BehindSeconds >= 1.5 || a.Error != "") {
+			a, err := archiveStatus(super)
+			if err == nil && (a.LagSeconds >= 1.5 || a.Error != "") {
 				err = fmt.Errorf("%+v", a)
 			}
 			return err
@@ -64,21 +64,21 @@ func TestSlowColdStart(t *testing.T) {
 		}
 		began := time.Now()
 		if step != "" {
-			c.must(c.Arm(c.Peer(0), step))
+			c.must(c.ArmFailpoint(c.Peer(0), step))
 		}
 		for i := range 3 {
 			c.must(c.Peer(i).Start())
 		}
 		if step != "" {
 			c.eventually("the coordinator dies at "+string(step), func() error {
-				if _, _, ok := c.Peer(0).Running(); ok {
+				if _, _, ok := c.Peer(0).PID(); ok {
 					return errors.New("it lives")
 				}
 				return nil
 			})
 			c.must(c.Peer(0).Start())
 		}
-		super = c.client(harness.Superuser)
+		super = c.client(harness.SuperuserPath)
 		c.eventually("all peers serve the same state", func() error {
 			s, err := super.Status(ctx)
 			if err != nil {
@@ -89,7 +89,7 @@ func TestSlowColdStart(t *testing.T) {
 					return fmt.Errorf("%s has no vote: %s", p.ID, p.Reason)
 				}
 			}
-			return c.Whole(ctx, super)
+			return c.CheckConverged(ctx, super)
 		})
 		t.Logf("died at %q: all peers serve after %s", step, time.Since(began).Round(10*time.Millisecond))
 		load.check(super, end.Add(-2*time.Second))

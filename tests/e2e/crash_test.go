@@ -34,9 +34,9 @@ var mortal = sync.OnceValues(func() (string, error) {
 	return dir, err
 })
 
-// crashing is a cluster whose processes are killed at given steps, under a light load.
-type crashing struct {
-	*brokenCluster
+// crashCluster is a cluster whose processes are killed at given steps, under a light load.
+type crashCluster struct {
+	*faultCluster
 	all  *client.Client // client of a superuser for all peers
 	each []*client.Client
 
@@ -46,19 +46,19 @@ type crashing struct {
 	written []string // acknowledged secrets
 }
 
-func crash(t *testing.T, keepers int) *crashing {
+func newCrashCluster(t *testing.T, keepers int) *crashCluster {
 	t.Helper()
 	dir, err := mortal()
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &crashing{brokenCluster: broken(t, harness.Options{Voters: 3, Keepers: keepers, Binaries: dir, Failpoints: true}), stop: make(chan struct{})}
-	c.all = c.client(harness.Superuser)
+	c := &crashCluster{faultCluster: newFaultCluster(t, harness.Options{Voters: 3, Keepers: keepers, Binaries: dir, Failpoints: true}), stop: make(chan struct{})}
+	c.all = c.client(harness.SuperuserPath)
 	for i := range c.Peers() {
-		c.each = append(c.each, c.client(harness.Superuser, i))
+		c.each = append(c.each, c.client(harness.SuperuserPath, i))
 	}
 	c.eventually("the level has risen", func() error { return c.all.RotateKeys(ctx, "audit-path") })
-	writer := c.client(harness.Superuser)
+	writer := c.client(harness.SuperuserPath)
 	// Light load: each write is read again through every peer.
 	pace := time.NewTicker(10 * time.Millisecond)
 	t.Cleanup(pace.Stop)
@@ -71,7 +71,7 @@ func crash(t *testing.T, keepers int) *crashing {
 			}
 			path := fmt.Sprintf("load/%d", n)
 			_, err := writer.Put(ctx, path, map[string]string{"v": path}, nil)
-			if err != nil && secret.CodeOf(err) != secret.CodeUnknown {
+			if err != nil && secret.CodeOf(err) != secret.CodeOutcomeUnknown {
 				t.Errorf("put: %v", err)
 				return
 			}
@@ -88,14 +88,14 @@ func crash(t *testing.T, keepers int) *crashing {
 // kill makes a process die at a step of a command. Then it starts the process again, and repeats
 // the command until it completes. first sends the command to the victim, and again sends it to any
 // peer.
-func (c *crashing) kill(step failpoint.Name, victim *process.Child, first, again func(context.Context) error) {
+func (c *crashCluster) kill(step failpoint.Name, victim *process.Child, first, again func(context.Context) error) {
 	c.t.Helper()
 	c.killAny(step, []*process.Child{victim}, first, again)
 }
 
 // killLeader is kill for a step that the leader takes in the background. An election may happen at
 // any time, so the step is armed at all peers.
-func (c *crashing) killLeader(step failpoint.Name, first, again func(context.Context) error) {
+func (c *crashCluster) killLeader(step failpoint.Name, first, again func(context.Context) error) {
 	c.t.Helper()
 	var all []*process.Child
 	for i := range c.Peers() {
@@ -105,30 +105,30 @@ func (c *crashing) killLeader(step failpoint.Name, first, again func(context.Con
 }
 
 // killAny is kill for the candidate that reaches the step first.
-func (c *crashing) killAny(step failpoint.Name, candidates []*process.Child, first, again func(context.Context) error) {
+func (c *crashCluster) killAny(step failpoint.Name, candidates []*process.Child, first, again func(context.Context) error) {
 	c.t.Helper()
 	limit, cancel := context.WithCancel(ctx)
 	defer cancel()
 	for _, p := range candidates {
-		if _, _, ok := p.Running(); !ok {
+		if _, _, ok := p.PID(); !ok {
 			c.t.Fatalf("%s does not run", p.Name)
 		}
-		c.must(c.Arm(p, step))
+		c.must(c.ArmFailpoint(p, step))
 	}
 	var wait sync.WaitGroup
 	var result atomic.Value // of the command; it matters only if the process survives
 	result.Store("no answer")
 	wait.Go(func() { result.Store(fmt.Sprint(first(limit))) })
 	c.eventually(fmt.Sprintf("a process reaches %s", step), func() error {
-		if !slices.ContainsFunc(candidates, c.Reached) {
+		if !slices.ContainsFunc(candidates, c.ReachedFailpoint) {
 			return fmt.Errorf("none has; error of the command: %s", result.Load())
 		}
 		return nil
 	})
-	victims := slices.DeleteFunc(candidates, c.Disarm)
+	victims := slices.DeleteFunc(candidates, c.DisarmFailpoint)
 	for _, p := range victims {
 		c.eventually(fmt.Sprintf("%s dies at %s", p.Name, step), func() error {
-			if _, _, ok := p.Running(); ok {
+			if _, _, ok := p.PID(); ok {
 				return errors.New("it lives")
 			}
 			return nil
@@ -145,7 +145,7 @@ func (c *crashing) killAny(step failpoint.Name, candidates []*process.Child, fir
 
 // finish stops the load, restarts every peer, and reads all acknowledged writes through each of
 // them.
-func (c *crashing) finish() {
+func (c *crashCluster) finish() {
 	c.t.Helper()
 	close(c.stop)
 	c.load.Wait()
@@ -155,12 +155,12 @@ func (c *crashing) finish() {
 	for i := range c.Peers() {
 		c.must(c.Peer(i).Start())
 	}
-	c.readable()
+	c.checkReadable()
 }
 
-func (c *crashing) readable() {
+func (c *crashCluster) checkReadable() {
 	c.t.Helper()
-	c.eventually("all peers serve the same state", func() error { return c.Whole(ctx, c.all) })
+	c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, c.all) })
 	for i, cl := range c.each {
 		for _, path := range c.written {
 			if got, _, err := cl.Get(ctx, path, 0); err != nil || got["v"] != path {
@@ -171,8 +171,8 @@ func (c *crashing) readable() {
 	c.t.Logf("%d acknowledged writes are on every peer", len(c.written))
 }
 
-// rekeyed waits until a rekey is complete and all records are under new keys.
-func (c *crashing) rekeyed() {
+// checkRekeyed waits until a rekey is complete and all records are under new keys.
+func (c *crashCluster) checkRekeyed() {
 	c.t.Helper()
 	c.eventually("the previous keys are rotated", func() error {
 		keys, err := c.all.Keys(ctx)
@@ -184,7 +184,7 @@ func (c *crashing) rekeyed() {
 }
 
 // shares returns the current recovery shares.
-func (c *crashing) shares() (list []types.RestoreRequest) {
+func (c *crashCluster) shares() (list []types.SubmitShareRequest) {
 	c.t.Helper()
 	key, err := age.GenerateX25519Identity()
 	c.must(err)
@@ -195,7 +195,7 @@ func (c *crashing) shares() (list []types.RestoreRequest) {
 		c.must(err)
 		share, err := file.Open(key)
 		c.must(err)
-		list = append(list, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return list
 }
@@ -205,7 +205,7 @@ func (c *crashing) shares() (list []types.RestoreRequest) {
 // the end old shares are refused, and new ones unseal the cluster.
 func TestLongCrashesInRekey(t *testing.T) {
 	t.Parallel()
-	c := crash(t, 3)
+	c := newCrashCluster(t, 3)
 	old := c.shares()
 	rekey := func(i int) (first, again func(context.Context) error) {
 		c.eventually("the peer reaches all others", func() error { return serves(c.each[i], 3) })
@@ -218,7 +218,7 @@ func TestLongCrashesInRekey(t *testing.T) {
 		before, err := c.all.Keys(ctx)
 		c.must(err)
 		first, again := rekey(at)
-		var between types.KeysAnswer
+		var between types.KeysResponse
 		c.kill(step, c.Peer(at), first, func(ctx context.Context) (err error) {
 			if between.ShareSet == nil {
 				if between, err = c.all.Keys(ctx); err != nil {
@@ -248,12 +248,12 @@ func TestLongCrashesInRekey(t *testing.T) {
 	first, again := rekey(at)
 	c.Keeper(0).Kill()
 	c.kill(failpoint.SealAbandon, c.Peer(at), first, func(ctx context.Context) error {
-		if _, _, up := c.Keeper(0).Running(); !up {
+		if _, _, up := c.Keeper(0).PID(); !up {
 			c.must(c.Keeper(0).Start())
 		}
 		return again(ctx)
 	})
-	c.rekeyed()
+	c.checkRekeyed()
 	present := c.shares()
 	c.finish()
 
@@ -266,12 +266,12 @@ func TestLongCrashesInRekey(t *testing.T) {
 		c.must(c.Peer(i).Start())
 	}
 	restore := c.client("/spike/pilot/role/restore")
-	give := func(r types.RestoreRequest) (answer types.RestoreAnswer, err error) {
+	give := func(r types.SubmitShareRequest) (answer types.SubmitShareResponse, err error) {
 		c.eventually("a leader takes shares", func() error {
-			limit, cancel := context.WithTimeout(ctx, patience)
+			limit, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
 			answer, err = restore.Restore(limit, r)
-			if code := secret.CodeOf(err); code == secret.CodeUnavailable || code == secret.CodeUnknown {
+			if code := secret.CodeOf(err); code == secret.CodeUnavailable || code == secret.CodeOutcomeUnknown {
 				return err
 			}
 			return nil
@@ -303,17 +303,17 @@ func TestLongCrashesInRekey(t *testing.T) {
 			if err := feed(ctx); err != nil {
 				return err
 			}
-			return c.Whole(ctx, c.all)
+			return c.CheckConverged(ctx, c.all)
 		})
 	}
-	c.readable()
+	c.checkReadable()
 }
 
 // Rotation, re-encryption, refills of Keepers, and an operator's seal: the peer that does the work
 // is killed at each step.
 func TestLongCrashesInRotation(t *testing.T) {
 	t.Parallel()
-	c := crash(t, 3)
+	c := newCrashCluster(t, 3)
 	rotate := func(cl *client.Client) func(context.Context) error {
 		return func(ctx context.Context) error { return cl.RotateKeys(ctx, "data") }
 	}

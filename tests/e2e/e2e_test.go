@@ -26,7 +26,7 @@ import (
 // client with all peers fails.
 func TestKillTheLeaderUnderLoad(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	cl := c.client(superuser)
 	stop := c.load(cl)
 	for range 2 {
@@ -34,13 +34,13 @@ func TestKillTheLeaderUnderLoad(t *testing.T) {
 		c.kill(peerName(leader))
 		c.leader(cl) // another leader
 		c.start(peerName(leader))
-		c.whole(cl)
+		c.awaitConvergence(cl)
 	}
 	a := stop()
 	if len(a.values) == 0 {
 		t.Fatal("no write was acknowledged")
 	}
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	c.check(a)
 }
 
@@ -48,15 +48,15 @@ func TestKillTheLeaderUnderLoad(t *testing.T) {
 // Keepers, which kept running.
 func TestSlowKillAllPeers(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	cl := c.client(superuser)
 	stop := c.load(cl)
-	c.more(func() int { s, _ := status(cl); return s.Secrets }, 30)
+	c.awaitMoreWrites(func() int { s, _ := status(cl); return s.Secrets }, 30)
 	c.kill(peerName(0), peerName(1), peerName(2))
 	c.start(peerName(0), peerName(1), peerName(2))
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	a := stop()
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	c.check(a)
 }
 
@@ -64,7 +64,7 @@ func TestSlowKillAllPeers(t *testing.T) {
 // the Keepers return, the other peers refill them, and this peer serves.
 func TestSlowKeepersDownDuringARestart(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	cl := c.client(superuser)
 	if _, err := cl.Put(ctx, "a/b", map[string]string{"value": "1"}, nil); err != nil {
 		t.Fatal(err)
@@ -113,7 +113,7 @@ func TestSlowKeepersDownDuringARestart(t *testing.T) {
 		t.Fatalf("a sealed peer answered %v", err)
 	}
 	c.start(peerName(other), keeperName(0), keeperName(1), keeperName(2))
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	if values, _, err := only.Get(ctx, "a/b", 0); err != nil || values["value"] != "2" {
 		t.Fatal(values, err)
 	}
@@ -140,7 +140,7 @@ func keepersGood(cl *client.Client, want int) error {
 // A Keeper with a wrong share is reported and skipped, and then gets its share again.
 func TestSlowWrongShare(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	cl := c.client(superuser)
 	if _, err := cl.Put(ctx, "a/b", map[string]string{"value": "1"}, nil); err != nil {
 		t.Fatal(err)
@@ -148,8 +148,8 @@ func TestSlowWrongShare(t *testing.T) {
 	addresses := c.keeperAddresses()
 	liar, err := keeper.NewClient(keeper.ClientOptions{Name: keeperName(0), URL: addresses[keeperName(0)], Source: c.source("spike/nexus/" + peerName(0)), // only members may place shares
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("spike.ist")},
-		Roster: func() keeper.Roster {
-			return keeper.Roster{IDs: []string{peerName(0), peerName(1), peerName(2)}, Incarnation: 1, Index: 1}
+		Members: func() keeper.MemberList {
+			return keeper.MemberList{IDs: []string{peerName(0), peerName(1), peerName(2)}, Incarnation: 1, Index: 1}
 		}})
 	if err != nil {
 		t.Fatal(err)
@@ -157,17 +157,17 @@ func TestSlowWrongShare(t *testing.T) {
 	defer liar.Close()
 	// Stop the peers first, so that none refills the Keeper.
 	c.kill(peerName(0), peerName(1), peerName(2))
-	slots, err := liar.Holds(ctx)
+	slots, err := liar.ListShares(ctx)
 	if err != nil || len(slots) != 1 {
 		t.Fatal(slots, err)
 	}
 	wrong := make([]byte, 32)
 	wrong[31] = 1
-	if err := liar.Place(ctx, seal.Slot{Cluster: slots[0].Cluster, Set: slots[0].Set, Index: slots[0].Index}, wrong); err != nil {
+	if err := liar.Place(ctx, seal.ShareRef{Cluster: slots[0].Cluster, Set: slots[0].Set, Index: slots[0].Index}, wrong); err != nil {
 		t.Fatal(err)
 	}
 	c.start(peerName(0), peerName(1), peerName(2))
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	if values, _, err := cl.Get(ctx, "a/b", 0); err != nil || values["value"] != "1" {
 		t.Fatal(values, err)
 	}
@@ -206,7 +206,7 @@ func (c *cluster) keeperAddresses() map[string]string {
 // A policy is revoked through one peer. At once, another peer denies access.
 func TestSlowRevokeThroughOneReadThroughAnother(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	const app = "workload/web"
 	path := secret.Pattern{Kind: secret.Prefix, Text: "web"}
 	grant := types.Policy{Name: "web", SPIFFEID: secret.Pattern{Kind: secret.Exact, Text: "spiffe://spike.ist/" + app}, Path: path, Permissions: []string{"read"}}
@@ -235,7 +235,7 @@ func TestSlowRevokeThroughOneReadThroughAnother(t *testing.T) {
 // acknowledged write has its own version.
 func TestSlowSixteenWritersOnOnePath(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	const writers, each = 16, 10
 	cl := c.client(superuser)
 	var wg sync.WaitGroup
@@ -278,10 +278,10 @@ func TestSlowSixteenWritersOnOnePath(t *testing.T) {
 // The other peers continue.
 func TestLongDamagedAndForeignData(t *testing.T) {
 	t.Parallel()
-	c := up(t, "--peers", "3")
+	c := startDevCluster(t, "--peers", "3")
 	cl := c.client(superuser)
 	stop := c.load(cl)
-	c.more(func() int { s, _ := status(cl); return s.Secrets }, 20)
+	c.awaitMoreWrites(func() int { s, _ := status(cl); return s.Secrets }, 20)
 	a := stop()
 	data := func(i int, parts ...string) string {
 		return filepath.Join(append([]string{c.dir, "data", peerName(i)}, parts...)...)
@@ -296,7 +296,7 @@ func TestLongDamagedAndForeignData(t *testing.T) {
 		{"a flipped bit in the log", func(t *testing.T) {
 			// The ciphertext of a value is in the middle of some entry. The test changes one byte
 			// in each KiB of the region with the entries.
-			change(t, findFile(t, data(victim, "raft"), ".db"), func(b []byte) []byte {
+			rewriteFile(t, findFile(t, data(victim, "raft"), ".db"), func(b []byte) []byte {
 				for i := len(b) / 4; i < len(b); i += 1024 {
 					if b[i] != 0 {
 						b[i] ^= 0x40
@@ -307,7 +307,7 @@ func TestLongDamagedAndForeignData(t *testing.T) {
 		}, "move raft/ out of its data directory"},
 		{"an edited audit file", func(t *testing.T) {
 			files, _ := filepath.Glob(data(victim, "audit", "*.jsonl"))
-			change(t, files[0], func(b []byte) []byte {
+			rewriteFile(t, files[0], func(b []byte) []byte {
 				return bytes.Replace(b, []byte(`"op":"audit.file"`), []byte(`"op":"audit.f1le"`), 1)
 			})
 		}, "audit verify"},
@@ -333,7 +333,7 @@ func TestLongDamagedAndForeignData(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.start(peerName(victim))
-		c.whole(cl)
+		c.awaitConvergence(cl)
 	}
 	c.check(a)
 }
@@ -374,7 +374,7 @@ func findFile(t testing.TB, dir, suffix string) string {
 	return found
 }
 
-func change(t testing.TB, name string, f func([]byte) []byte) {
+func rewriteFile(t testing.TB, name string, f func([]byte) []byte) {
 	t.Helper()
 	b, err := os.ReadFile(name)
 	if err != nil {
@@ -393,7 +393,7 @@ func TestSlowDemo(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.RemoveAll(dir)
-	limit, cancel := context.WithTimeout(ctx, 3*patience)
+	limit, cancel := context.WithTimeout(ctx, 3*timeout)
 	defer cancel()
 	out, err := exec.CommandContext(limit, filepath.Join(bin, "spikectl"), "dev", "up", "--demo", "--dir", filepath.Join(dir, "dev")).CombinedOutput()
 	if err != nil {

@@ -27,7 +27,7 @@ import (
 // The test is not parallel, and its long heartbeat prevents elections on a busy machine. Otherwise
 // it would measure the scheduling of the processor.
 func TestSlowFlood(t *testing.T) {
-	c := broken(t, harness.Options{Voters: 3, Args: []string{"--heartbeat", "5s"}})
+	c := newFaultCluster(t, harness.Options{Voters: 3, Args: []string{"--heartbeat", "5s"}})
 	flooded := 0
 	honest := honestClient(c)
 	read := func(n int) {
@@ -49,7 +49,7 @@ func TestSlowFlood(t *testing.T) {
 // BenchmarkFlood measures the latency of a client that sends one request at a time. It reports the
 // latency alone, during a flood of another identity at the same peer, and the ratio.
 func BenchmarkFlood(b *testing.B) {
-	c := broken(b, harness.Options{Voters: 3})
+	c := newFaultCluster(b, harness.Options{Voters: 3})
 	honest := honestClient(c)
 	measure := func() (p50, p99 float64) {
 		var times []float64
@@ -91,15 +91,15 @@ func BenchmarkFlood(b *testing.B) {
 // The control includes the processor time that a cluster spends on the flood. So the benchmark also
 // reports the cores that the flood takes in its generator and in the cluster.
 func BenchmarkPorts(b *testing.B) {
-	c := broken(b, harness.Options{Voters: 3, Keepers: 3})
-	honest, operator := honestClient(c), c.client(harness.Superuser)
+	c := newFaultCluster(b, harness.Options{Voters: 3, Keepers: 3})
+	honest, operator := honestClient(c), c.client(harness.SuperuserPath)
 	source, err := c.Source(ctx, "/spike/pilot/role/operator")
 	c.must(err)
 	b.Cleanup(func() { source.Close() })
-	fresh := web(source)
+	fresh := newHTTPClient(source)
 	fresh.Transport.(*http.Transport).DisableKeepAlives = true
 	// fresh has the address of the flood, which is the worst case. apart has its own.
-	apart := web(source)
+	apart := newHTTPClient(source)
 	apart.Transport.(*http.Transport).DisableKeepAlives = true
 	apart.Transport.(*http.Transport).DialContext = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 3)}}).DialContext
 	victim := (c.leader(operator) + 1) % 3
@@ -140,12 +140,12 @@ func BenchmarkPorts(b *testing.B) {
 		}
 		return all
 	}
-	other := broken(b, harness.Options{Voters: 3, Keepers: 3})
-	measureFlooding := func(target *brokenCluster) map[string]times {
+	other := newFaultCluster(b, harness.Options{Voters: 3, Keepers: 3})
+	measureFlooding := func(target *faultCluster) map[string]times {
 		f, err := target.Flood(ctx)
 		c.must(err)
 		defer f.Stop()
-		c.eventually("the flood has begun", f.Begun)
+		c.eventually("the flood has begun", f.CheckStarted)
 		// Both floods get this time to become steady. The figures of the last one are reported.
 		generator, cluster := target.busyCores(5 * time.Second)
 		b.ReportMetric(generator, "cores-generator")
@@ -163,14 +163,14 @@ func BenchmarkPorts(b *testing.B) {
 }
 
 // busyCores measures for a while how many cores this process and the cluster keep busy.
-func (c *brokenCluster) busyCores(while time.Duration) (own, cluster float64) {
+func (c *faultCluster) busyCores(while time.Duration) (own, cluster float64) {
 	var pids []int
 	for i := range c.Peers() {
-		pid, _, _ := c.Peer(i).Running()
+		pid, _, _ := c.Peer(i).PID()
 		pids = append(pids, pid)
 	}
 	for i := range c.Keepers() {
-		pid, _, _ := c.Keeper(i).Running()
+		pid, _, _ := c.Keeper(i).PID()
 		pids = append(pids, pid)
 	}
 	begin, oursBefore, theirsBefore := time.Now(), harness.CPUTime(os.Getpid()), harness.CPUTime(pids...)
@@ -181,11 +181,11 @@ func (c *brokenCluster) busyCores(while time.Duration) (own, cluster float64) {
 
 // honestClient returns a function that makes one request at a time, sometimes a write, without
 // retries.
-func honestClient(c *brokenCluster) func(api string, n int) error {
-	source, err := c.Source(ctx, harness.Superuser)
+func honestClient(c *faultCluster) func(api string, n int) error {
+	source, err := c.Source(ctx, harness.SuperuserPath)
 	c.must(err)
 	c.t.Cleanup(func() { source.Close() })
-	cl := web(source)
+	cl := newHTTPClient(source)
 	// It has an address of its own. Unfinished handshakes are dropped by address, so a flood from the same
 	// one could end its first connection.
 	cl.Transport.(*http.Transport).DialContext = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}).DialContext
@@ -211,7 +211,7 @@ func post(cl *http.Client, url, request string) (status int, body []byte, err er
 	return response.StatusCode, body, err
 }
 
-type flooding struct {
+type floodLoad struct {
 	served, refused, other atomic.Int64
 	// Requests that waited too long, which may happen on a busy machine.
 	late    atomic.Int64
@@ -221,15 +221,15 @@ type flooding struct {
 
 // flood sends more concurrent requests than one identity may have running and waiting, until it is
 // stopped.
-func flood(c *brokenCluster, peer int) *flooding {
+func flood(c *faultCluster, peer int) *floodLoad {
 	source, err := c.Source(ctx, "/spike/pilot/role/operator")
 	c.must(err)
 	c.t.Cleanup(func() { source.Close() })
 	const atOnce = 700
-	f := &flooding{}
+	f := &floodLoad{}
 	done := make(chan struct{})
 	var wg sync.WaitGroup
-	cl := web2(source)
+	cl := newHTTP2Client(source)
 	for n := range atOnce {
 		wg.Go(func() {
 			for {
@@ -261,9 +261,9 @@ func flood(c *brokenCluster, peer int) *flooding {
 	return f
 }
 
-// web2 is like web, with many requests on each connection. It makes few connections, because hundreds of
+// newHTTP2Client is like web, with many requests on each connection. It makes few connections, because hundreds of
 // handshakes at once can take longer than a peer waits.
-func web2(as *identity.Source) *http.Client {
+func newHTTP2Client(as *identity.Source) *http.Client {
 	config := as.Client(func(spiffeid.ID) error { return nil }, "h2")
-	return &http.Client{Timeout: patience, Transport: &http.Transport{TLSClientConfig: config, ForceAttemptHTTP2: true, MaxConnsPerHost: 8}}
+	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: config, ForceAttemptHTTP2: true, MaxConnsPerHost: 8}}
 }

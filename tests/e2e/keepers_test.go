@@ -19,8 +19,8 @@ import (
 // this must always work, because at least two are good at any time.
 func TestSlowRollingKeeperRestart(t *testing.T) {
 	t.Parallel()
-	c := broken(t, harness.Options{Voters: 3, Keepers: 3})
-	socket, err := c.Authority.Add(harness.Superuser)
+	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3})
+	socket, err := c.Authority.Add(harness.SuperuserPath)
 	c.must(err)
 	spikectl := func(args ...string) (string, error) {
 		cmd := exec.Command(filepath.Join(bin, "spikectl"), append([]string{"--socket", socket, "--trust-root", harness.TrustDomain,
@@ -30,7 +30,7 @@ func TestSlowRollingKeeperRestart(t *testing.T) {
 		err := cmd.Run()
 		return out.String(), err
 	}
-	operator := c.client(harness.Superuser)
+	operator := c.client(harness.SuperuserPath)
 	c.eventually("all Keepers are good", func() error { return keepersGood(operator, 3) })
 
 	done := make(chan struct{})
@@ -51,20 +51,20 @@ func TestSlowRollingKeeperRestart(t *testing.T) {
 			}
 		})
 	}
-	observer := c.client(harness.Superuser)
+	observer := c.client(harness.SuperuserPath)
 	looks, least := 0, 3
 	each(func() error {
 		a, err := observer.VerifyKeepers(ctx)
 		if err != nil {
 			return err
 		}
-		looks, least = looks+1, min(least, a.Good)
-		if a.Good < a.Threshold {
-			return fmt.Errorf("only %d Keepers are good: %+v", a.Good, a.Keepers)
+		looks, least = looks+1, min(least, a.Verified)
+		if a.Verified < a.Threshold {
+			return fmt.Errorf("only %d Keepers are good: %+v", a.Verified, a.Keepers)
 		}
 		return nil
 	})
-	writer, written := c.client(harness.Superuser), 0
+	writer, written := c.client(harness.SuperuserPath), 0
 	each(func() error {
 		answer, err := writer.Put(ctx, "rolling/keepers", map[string]string{"n": strconv.Itoa(written + 1)}, nil)
 		if err == nil && int(answer.Version) != written+1 {

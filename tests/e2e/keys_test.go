@@ -12,11 +12,11 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 )
 
-// rotated waits until no record is under a retired data key and those keys are archived.
-func (c *cluster) rotated(archived int) {
+// awaitRotation waits until no record is under a retired data key and those keys are archived.
+func (c *cluster) awaitRotation(archived int) {
 	c.t.Helper()
 	c.eventually("all records are under the new key", func() error {
-		var keys types.KeysAnswer
+		var keys types.KeysResponse
 		out, err := c.try("key", "status", "--format", "json")
 		if err != nil {
 			return err
@@ -42,22 +42,22 @@ func (c *cluster) rotated(archived int) {
 // restarted.
 func TestLongRotationOfKeys(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	cl := c.client(superuser)
 	stop := c.load(cl)
 	c.eventually("a rotation", func() error { // the cluster first has to raise its format level
 		_, err := c.try("key", "rotate")
 		return err
 	})
-	c.rotated(1)
+	c.awaitRotation(1)
 	c.ctl("key", "rotate", "--purpose", "data")
 	leader := peerName(c.leader(cl))
 	c.kill(leader)
 	c.ctl("key", "rotate", "--purpose", "data", "--purpose", "cipher")
 	c.start(leader)
-	c.rotated(3)
+	c.awaitRotation(3)
 	written := stop()
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	c.check(written)
 
 	var all []string
@@ -66,7 +66,7 @@ func TestLongRotationOfKeys(t *testing.T) {
 	}
 	c.kill(all...)
 	c.start(all...)
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	c.check(written)
 }
 
@@ -76,7 +76,7 @@ func TestLongRotationOfKeys(t *testing.T) {
 func BenchmarkRotation(b *testing.B) {
 	const secrets, writers, clients = 100_000, 64, 4
 	for range b.N {
-		c := up(b)
+		c := startDevCluster(b)
 		cl := c.client(superuser)
 		fill := func(from, to int64) {
 			var next atomic.Int64

@@ -31,9 +31,9 @@ var (
 	bin string // directory with the programs
 )
 
-// patience bounds every wait. The machine may be busy, and the race detector may slow the programs
+// timeout bounds every wait. The machine may be busy, and the race detector may slow the programs
 // down.
-const patience = 90 * time.Second
+const timeout = 90 * time.Second
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
@@ -62,7 +62,7 @@ type cluster struct {
 	env  map[string]string
 }
 
-func up(t testing.TB, args ...string) *cluster {
+func startDevCluster(t testing.TB, args ...string) *cluster {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "spike") // short, because socket paths have a limit
 	if err != nil {
@@ -97,7 +97,7 @@ func (c *cluster) ctl(args ...string) string {
 }
 
 func (c *cluster) try(args ...string) (string, error) {
-	limit, cancel := context.WithTimeout(ctx, 2*patience)
+	limit, cancel := context.WithTimeout(ctx, 2*timeout)
 	defer cancel()
 	cmd := exec.CommandContext(limit, filepath.Join(bin, "spikectl"), args...)
 	var out, errOut bytes.Buffer
@@ -142,7 +142,7 @@ func keeperName(i int) string { return fmt.Sprintf("keeper-%d", i+1) }
 func (c *cluster) source(path string) *identity.Source {
 	c.t.Helper()
 	socket := strings.TrimSpace(c.ctl("dev", "identity", "add", path, "--dir", c.dir))
-	s, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: patience})
+	s, err := identity.Open(ctx, identity.Options{Socket: socket, Timeout: timeout})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -162,7 +162,7 @@ func (c *cluster) client(path string, peers ...int) *client.Client {
 			urls = append(urls, c.urls[i])
 		}
 	}
-	cl, err := client.New(client.Config{Addresses: urls, Patience: patience, TLS: c.source(path).Client(func(spiffeid.ID) error { return nil })})
+	cl, err := client.New(client.Config{Addresses: urls, Timeout: timeout, TLS: c.source(path).Client(func(spiffeid.ID) error { return nil })})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -172,14 +172,14 @@ func (c *cluster) client(path string, peers ...int) *client.Client {
 
 func (c *cluster) eventually(what string, check func() error) {
 	c.t.Helper()
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(timeout)
 	for {
 		err := check()
 		if err == nil {
 			return
 		}
 		if time.Now().After(deadline) {
-			c.t.Fatalf("%s: not within %s: %v", what, patience, err)
+			c.t.Fatalf("%s: not within %s: %v", what, timeout, err)
 		}
 		time.Sleep(20 * time.Millisecond) // between two checks; the deadline decides
 	}
@@ -212,8 +212,8 @@ func (c *cluster) leader(cl *client.Client) (leader int) {
 	return leader
 }
 
-// whole waits until all peers serve the same state at one index.
-func (c *cluster) whole(cl *client.Client) {
+// awaitConvergence waits until all peers serve the same state at one index.
+func (c *cluster) awaitConvergence(cl *client.Client) {
 	c.t.Helper()
 	c.eventually("all peers serve the same state", func() error {
 		s, err := status(cl)
@@ -221,7 +221,7 @@ func (c *cluster) whole(cl *client.Client) {
 			return err
 		}
 		for _, p := range s.Peers {
-			if !p.Reachable || p.Sealed || p.Damaged > 0 {
+			if !p.Reachable || p.Sealed || p.DamagedRecords > 0 {
 				return fmt.Errorf("%+v", p)
 			}
 			if p.AppliedIndex != s.Peers[0].AppliedIndex {
@@ -237,16 +237,16 @@ func (c *cluster) whole(cl *client.Client) {
 	})
 }
 
-// acked has the writes that were acknowledged during a load.
-type acked struct {
+// ackedWrites has the writes that were acknowledged during a load.
+type ackedWrites struct {
 	mu     sync.Mutex
 	values map[string]string
 	gap    time.Duration // longest time between two acknowledgements
 }
 
 // load writes until stop is called, and returns the acknowledged writes.
-func (c *cluster) load(cl *client.Client) (stop func() *acked) {
-	a := &acked{values: map[string]string{}}
+func (c *cluster) load(cl *client.Client) (stop func() *ackedWrites) {
+	a := &ackedWrites{values: map[string]string{}}
 	done := make(chan struct{})
 	var wg sync.WaitGroup
 	for w := range 4 {
@@ -271,15 +271,15 @@ func (c *cluster) load(cl *client.Client) (stop func() *acked) {
 			}
 		})
 	}
-	return func() *acked {
+	return func() *ackedWrites {
 		close(done)
 		wg.Wait()
 		return a
 	}
 }
 
-// more waits for n more acknowledgements.
-func (c *cluster) more(a func() int, n int) {
+// awaitMoreWrites waits for n more acknowledgements.
+func (c *cluster) awaitMoreWrites(a func() int, n int) {
 	c.t.Helper()
 	want := a() + n
 	c.eventually("writes go on", func() error {
@@ -291,7 +291,7 @@ func (c *cluster) more(a func() int, n int) {
 }
 
 // check reads all acknowledged writes through every peer.
-func (c *cluster) check(a *acked) {
+func (c *cluster) check(a *ackedWrites) {
 	c.t.Helper()
 	for i := range c.urls {
 		cl := c.client(superuser, i)

@@ -109,17 +109,17 @@ type history struct {
 func linearizable(t *testing.T, length time.Duration, least int64) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
-	c := broken(t, harness.Options{Voters: voters, Learners: 1, Links: true})
-	operator := c.client(harness.Superuser, 0, 1, 2, 3)
+	c := newFaultCluster(t, harness.Options{Voters: voters, Learners: 1, LinkProxies: true})
+	operator := c.client(harness.SuperuserPath, 0, 1, 2, 3)
 	h := &history{begin: time.Now(), length: length, least: least}
 	var wg sync.WaitGroup
 	var unique atomic.Int64
 	for id := range peers * perPeer {
 		peer := id % peers
-		cl := c.client(harness.Superuser, peer)
+		cl := c.client(harness.SuperuserPath, peer)
 		random := rand.New(rand.NewPCG(seed, uint64(id)))
 		wg.Go(func() {
-			for !h.over() {
+			for !h.isOver() {
 				h.operation(cl, id, peer, random, &unique)
 			}
 		})
@@ -135,7 +135,7 @@ func linearizable(t *testing.T, length time.Duration, least int64) {
 		}
 	}
 	h.check(t, seed)
-	c.eventually("all peers serve the same state", func() error { return c.Whole(ctx, operator) })
+	c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, operator) })
 }
 
 // operation makes one operation of the client id through peer.
@@ -181,9 +181,9 @@ func (h *history) check(t *testing.T, seed uint64) {
 	}
 }
 
-// over reports whether the run ends: it has lasted long enough and each peer has answered enough,
+// isOver reports whether the run ends: it has lasted long enough and each peer has answered enough,
 // or it has lasted four times as long.
-func (h *history) over() bool {
+func (h *history) isOver() bool {
 	took, enough := time.Since(h.begin), true
 	for i := range h.good {
 		enough = enough && h.good[i].Load() >= h.least
@@ -193,7 +193,7 @@ func (h *history) over() bool {
 
 // attack causes one fault at a time until the run is over, and returns the number of faults of each
 // kind. After each fault, every peer must answer again before the next one.
-func (c *brokenCluster) attack(operator *client.Client, random *rand.Rand, h *history) map[string]int {
+func (c *faultCluster) attack(operator *client.Client, random *rand.Rand, h *history) map[string]int {
 	c.t.Helper()
 	done := map[string]int{}
 	answered := func(least int64, which ...int) {
@@ -204,14 +204,14 @@ func (c *brokenCluster) attack(operator *client.Client, random *rand.Rand, h *hi
 		}
 		c.eventually("the peers that are left answer", func() error {
 			for _, i := range which {
-				if n := h.good[i].Load() - before[i]; n < least && !h.over() {
+				if n := h.good[i].Load() - before[i]; n < least && !h.isOver() {
 					return fmt.Errorf("%s: %d operations", harness.PeerName(i), n)
 				}
 			}
 			return nil
 		})
 	}
-	for n := random.IntN(4); !h.over(); n++ {
+	for n := random.IntN(4); !h.isOver(); n++ {
 		from := time.Since(h.begin)
 		leader := c.leader(operator)
 		others := slices.DeleteFunc([]int{0, 1, 2}, func(i int) bool { return i == leader })
@@ -241,7 +241,7 @@ func (c *brokenCluster) attack(operator *client.Client, random *rand.Rand, h *hi
 			answered(10, others...)
 			asked := h.asked[victim].Load()
 			c.eventually("the clients of the frozen peer ask again", func() error {
-				if n := h.asked[victim].Load() - asked; n < perPeer && !h.over() {
+				if n := h.asked[victim].Load() - asked; n < perPeer && !h.isOver() {
 					return fmt.Errorf("%d of them", n)
 				}
 				return nil
@@ -285,7 +285,7 @@ func ask(cl *client.Client, in registerInput) (out registerOutput, known bool) {
 		return registerOutput{version: int(answer.Version)}, true
 	case secret.CodeConflict:
 		return registerOutput{conflict: true}, true
-	case secret.CodeUnknown:
+	case secret.CodeOutcomeUnknown:
 		return registerOutput{unknown: true}, true
 	}
 	return registerOutput{}, false
@@ -295,7 +295,7 @@ func ask(cl *client.Client, in registerInput) (out registerOutput, known bool) {
 // value is the number of acknowledged steps.
 func TestSlowCounterUnderKills(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	any := c.client(superuser)
 	length := 10 * time.Second
 	if os.Getenv("SPIKE_TEST_LONG") != "" {
@@ -321,7 +321,7 @@ func TestSlowCounterUnderKills(t *testing.T) {
 				case "":
 					acknowledged.Add(1)
 				case secret.CodeConflict:
-				case secret.CodeUnknown:
+				case secret.CodeOutcomeUnknown:
 					unknown.Add(1)
 				default:
 					t.Error(err)
@@ -341,7 +341,7 @@ func TestSlowCounterUnderKills(t *testing.T) {
 			return fmt.Errorf("still at %d", before)
 		})
 		c.start(peerName(leader))
-		c.whole(any)
+		c.awaitConvergence(any)
 	}
 	wg.Wait()
 	values, _, err := any.Get(ctx, "counter", 0)

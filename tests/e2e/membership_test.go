@@ -22,7 +22,7 @@ import (
 
 // membership is a cluster whose members are changed with spikectl.
 type membership struct {
-	*brokenCluster
+	*faultCluster
 	dir   string
 	env   []string
 	extra *process.Spawner
@@ -31,13 +31,13 @@ type membership struct {
 }
 
 func newMembership(t testing.TB, o harness.Options) *membership {
-	m := &membership{brokenCluster: broken(t, o), extra: process.NewSpawner(), procs: map[string]*process.Child{}, links: map[string]string{}}
+	m := &membership{faultCluster: newFaultCluster(t, o), extra: process.NewSpawner(), procs: map[string]*process.Child{}, links: map[string]string{}}
 	m.dir = filepath.Dir(m.arg(m.Peer(0), "--data-dir"))
 	for i := range m.Peers() {
 		m.procs[harness.PeerName(i)] = m.Peer(i)
 		m.links[harness.PeerName(i)] = m.PeerAddress(i)
 	}
-	socket, err := m.Authority.Add(harness.Superuser)
+	socket, err := m.Authority.Add(harness.SuperuserPath)
 	m.must(err)
 	m.env = append(os.Environ(), "SPIFFE_ENDPOINT_SOCKET="+socket, "SPIKE_TRUST_ROOT="+harness.TrustDomain)
 	t.Cleanup(func() {
@@ -67,13 +67,13 @@ func (m *membership) set(id, flag, value string) {
 
 func (m *membership) data(id string) string { return m.arg(m.procs[id], "--data-dir") }
 
-// newcomer starts a peer that wants to join and is not a member yet.
-func (m *membership) newcomer(id string) (address string) {
+// startNewPeer starts a peer that wants to join and is not a member yet.
+func (m *membership) startNewPeer(id string) (address string) {
 	m.t.Helper()
 	like := m.Peer(0)
 	socket, err := m.Authority.Add("/spike/nexus/" + id)
 	m.must(err)
-	api, link, metrics := free(m.t), free(m.t), free(m.t)
+	api, link, metrics := freeAddress(m.t), freeAddress(m.t), freeAddress(m.t)
 	p := &process.Child{Name: id, Address: "https://" + api, Binary: like.Binary, Args: slices.Clone(like.Args), Spawner: m.extra,
 		LogFile: filepath.Join(filepath.Dir(m.dir), "logs", id+".log")}
 	m.procs[id], m.links[id] = p, link
@@ -87,7 +87,7 @@ func (m *membership) newcomer(id string) (address string) {
 	return link
 }
 
-func free(t testing.TB) string {
+func freeAddress(t testing.TB) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -100,11 +100,11 @@ func free(t testing.TB) string {
 func (m *membership) try(args ...string) (stdout, stderr string, err error) {
 	var urls []string
 	for _, p := range m.procs {
-		if _, _, up := p.Running(); up {
+		if _, _, up := p.PID(); up {
 			urls = append(urls, p.Address)
 		}
 	}
-	limit, cancel := context.WithTimeout(ctx, patience)
+	limit, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	cmd := exec.CommandContext(limit, filepath.Join(bin, "spikectl"), args...)
 	cmd.Env = append(slices.Clone(m.env), "SPIKE_NEXUS_API_URLS="+strings.Join(urls, ","))
@@ -123,8 +123,8 @@ func (m *membership) ctl(args ...string) string {
 	return out
 }
 
-// refused runs spikectl, which must fail with the text why.
-func (m *membership) refused(why string, args ...string) {
+// wantRefused runs spikectl, which must fail with the text why.
+func (m *membership) wantRefused(why string, args ...string) {
 	m.t.Helper()
 	if _, words, err := m.try(args...); err == nil || !strings.Contains(words, why) {
 		m.t.Errorf("spikectl %s: %v\n%s\nwant a refusal that says %q", strings.Join(args, " "), err, words, why)
@@ -133,7 +133,7 @@ func (m *membership) refused(why string, args ...string) {
 
 func (m *membership) until(what string, check func() error) {
 	m.t.Helper()
-	limit, cancel := context.WithTimeout(ctx, patience)
+	limit, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if err := harness.Poll(limit, check); err != nil {
 		m.t.Fatalf("%s: %v", what, err)
@@ -148,9 +148,9 @@ func (m *membership) status() (s types.Status, err error) {
 	return s, json.Unmarshal([]byte(out), &s)
 }
 
-// are waits until the cluster has these members, all running with their keys. Learners have a "~"
+// awaitMembers waits until the cluster has these members, all running with their keys. Learners have a "~"
 // before their names.
-func (m *membership) are(ids ...string) (s types.Status) {
+func (m *membership) awaitMembers(ids ...string) (s types.Status) {
 	m.t.Helper()
 	m.until("the members "+strings.Join(ids, " "), func() (err error) {
 		if s, err = m.status(); err != nil {
@@ -180,7 +180,7 @@ func (m *membership) put(path, value string) {
 	m.ctl("secret", "put", path, "k="+value)
 }
 
-func (m *membership) has(path, value string) {
+func (m *membership) wantSecret(path, value string) {
 	m.t.Helper()
 	if got := strings.TrimSpace(m.ctl("secret", "get", path, "k")); got != value {
 		m.t.Errorf("%s is %q, not %q", path, got, value)
@@ -192,33 +192,33 @@ func (m *membership) has(path, value string) {
 func TestLongMembership(t *testing.T) {
 	t.Parallel()
 	m := newMembership(t, harness.Options{Voters: 3, Args: []string{"--drain-grace", "0s"}})
-	m.are("nexus-1", "nexus-2", "nexus-3")
+	m.awaitMembers("nexus-1", "nexus-2", "nexus-3")
 	m.put("a/first", "1")
 
 	// Join, promote, transfer, demote, drain and undrain.
-	four := m.newcomer("nexus-4")
-	m.refused("there is no member nexus-4", "cluster", "promote", "nexus-4")
+	four := m.startNewPeer("nexus-4")
+	m.wantRefused("there is no member nexus-4", "cluster", "promote", "nexus-4")
 	m.ctl("cluster", "join", "nexus-4", four)
 	m.ctl("cluster", "join", "nexus-4", four) // a repeated command changes nothing
-	m.are("nexus-1", "nexus-2", "nexus-3", "~nexus-4")
-	m.refused("there is such a member already", "cluster", "join", "nexus-4", m.links["nexus-1"])
+	m.awaitMembers("nexus-1", "nexus-2", "nexus-3", "~nexus-4")
+	m.wantRefused("there is such a member already", "cluster", "join", "nexus-4", m.links["nexus-1"])
 	m.until("nexus-4 is promoted", func() error { _, _, err := m.try("cluster", "promote", "nexus-4"); return err })
 	m.ctl("cluster", "transfer", "nexus-4")
 	m.until("nexus-4 leads", func() error {
-		if s := m.are("nexus-1", "nexus-2", "nexus-3", "nexus-4"); s.Leader != "nexus-4" {
+		if s := m.awaitMembers("nexus-1", "nexus-2", "nexus-3", "nexus-4"); s.Leader != "nexus-4" {
 			return fmt.Errorf("%s leads", s.Leader)
 		}
 		return nil
 	})
 	m.ctl("cluster", "drain", "nexus-4")
-	s := m.are("nexus-1", "nexus-2", "nexus-3", "nexus-4")
+	s := m.awaitMembers("nexus-1", "nexus-2", "nexus-3", "nexus-4")
 	if s.Leader == "nexus-4" || !s.Peers[3].Draining {
 		t.Errorf("after a drain %s leads; %+v", s.Leader, s.Peers[3])
 	}
-	m.has("a/first", "1")
+	m.wantSecret("a/first", "1")
 	m.ctl("cluster", "drain", "nexus-4", "--undo")
 	m.ctl("cluster", "demote", "nexus-4", "--yes")
-	s = m.are("nexus-1", "nexus-2", "nexus-3", "~nexus-4")
+	s = m.awaitMembers("nexus-1", "nexus-2", "nexus-3", "~nexus-4")
 	if s.Peers[3].Draining {
 		t.Error("still drained")
 	}
@@ -226,16 +226,16 @@ func TestLongMembership(t *testing.T) {
 
 	// One peer dies and is replaced. The command is interrupted and repeated.
 	m.procs["nexus-3"].Kill()
-	m.refused("cannot take its own place", "cluster", "replace", "nexus-3", "nexus-3", four, "--yes")
-	m.refused("no member nexus-9", "cluster", "replace", "nexus-9", "nexus-5", four, "--yes")
-	socket := free(t)
-	m.refused("waiting for nexus-5", "--timeout", "3s", "cluster", "replace", "nexus-3", "nexus-5", socket, "--yes")
+	m.wantRefused("cannot take its own place", "cluster", "replace", "nexus-3", "nexus-3", four, "--yes")
+	m.wantRefused("no member nexus-9", "cluster", "replace", "nexus-9", "nexus-5", four, "--yes")
+	socket := freeAddress(t)
+	m.wantRefused("waiting for nexus-5", "--timeout", "3s", "cluster", "replace", "nexus-3", "nexus-5", socket, "--yes")
 	m.ctl("cluster", "remove", "nexus-5", "--yes")
-	five := m.newcomer("nexus-5")
+	five := m.startNewPeer("nexus-5")
 	m.ctl("cluster", "replace", "nexus-3", "nexus-5", five, "--yes")
 	m.ctl("cluster", "replace", "nexus-3", "nexus-5", five, "--yes") // already done
-	m.are("nexus-1", "nexus-2", "~nexus-4", "nexus-5")
-	m.has("a/second", "2")
+	m.awaitMembers("nexus-1", "nexus-2", "~nexus-4", "nexus-5")
+	m.wantSecret("a/second", "2")
 
 	// A removed peer reports this, and clients no longer use it.
 	m.ctl("cluster", "remove", "nexus-4", "--yes")
@@ -252,10 +252,10 @@ func TestLongMembership(t *testing.T) {
 	m.procs["nexus-1"].Kill()
 	m.must(os.RemoveAll(m.data("nexus-1")))
 	m.must(m.procs["nexus-1"].Start())
-	m.refused("there is such a member already", "cluster", "join", "nexus-1", m.links["nexus-1"])
+	m.wantRefused("there is such a member already", "cluster", "join", "nexus-1", m.links["nexus-1"])
 	m.ctl("cluster", "remove", "nexus-1", "--yes")
 	m.ctl("cluster", "join", "nexus-1", m.links["nexus-1"])
-	m.are("~nexus-1", "nexus-2", "nexus-5")
+	m.awaitMembers("~nexus-1", "nexus-2", "nexus-5")
 	m.until("nexus-1 is promoted", func() error { _, _, err := m.try("cluster", "promote", "nexus-1"); return err })
 
 	// All peers get new addresses at once. nexus-5 is in no peer's list, so it announces itself.
@@ -263,7 +263,7 @@ func TestLongMembership(t *testing.T) {
 	var list []string
 	for _, id := range ids {
 		m.procs[id].Kill()
-		m.links[id] = free(t)
+		m.links[id] = freeAddress(t)
 		list = append(list, id+"="+m.links[id])
 	}
 	for _, id := range ids {
@@ -279,14 +279,14 @@ func TestLongMembership(t *testing.T) {
 		m.must(m.procs[id].Start())
 	}
 	m.until("the new addresses are in the configuration", func() error {
-		for _, p := range m.are(ids...).Peers {
+		for _, p := range m.awaitMembers(ids...).Peers {
 			if p.Address != m.links[p.ID] {
 				return fmt.Errorf("%s at %s", p.ID, p.Address)
 			}
 		}
 		return nil
 	})
-	m.has("a/first", "1")
+	m.wantSecret("a/first", "1")
 
 	// The majority is lost. nexus-1 stopped first and lacks the last write. So the cluster must
 	// continue from nexus-2.
@@ -302,20 +302,20 @@ func TestLongMembership(t *testing.T) {
 		}
 		return nil
 	})
-	m.refused("in use", recover("nexus-2")...)
-	m.refused("newer data", recover("nexus-1")...)
+	m.wantRefused("in use", recover("nexus-2")...)
+	m.wantRefused("newer data", recover("nexus-1")...)
 	m.procs["nexus-2"].Kill()
-	m.refused("not known what nexus-2 holds", recover("nexus-1")...)
+	m.wantRefused("not known what nexus-2 holds", recover("nexus-1")...)
 	report := filepath.Join(m.dir, "report")
 	m.must(os.WriteFile(report, []byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-2"), "--format", "json")), 0o600))
-	m.refused("newer data", recover("nexus-1", "--report", report)...)
+	m.wantRefused("newer data", recover("nexus-1", "--report", report)...)
 	m.must(os.WriteFile(report, []byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-1"), "--format", "json")), 0o600))
 	m.ctl(recover("nexus-2", "--report", report, "--dry-run")...)
 	m.ctl(recover("nexus-2", "--report", report)...)
 	m.must(m.procs["nexus-2"].Start())
-	m.are("nexus-2")
+	m.awaitMembers("nexus-2")
 	for path, value := range map[string]string{"a/first": "1", "a/second": "2", "a/third": "3"} {
-		m.has(path, value)
+		m.wantSecret(path, value)
 	}
 	m.put("a/fourth", "4")
 	m.ctl("audit", "verify", filepath.Join(m.data("nexus-2"), "audit"), "--peer", "nexus-2")
@@ -325,7 +325,7 @@ func TestLongMembership(t *testing.T) {
 	for _, id := range []string{"nexus-1", "nexus-5"} {
 		m.must(m.procs[id].Start())
 		m.until(id+" ends", func() error {
-			if _, _, up := m.procs[id].Running(); up {
+			if _, _, up := m.procs[id].PID(); up {
 				return errors.New("it runs")
 			}
 			return nil
@@ -334,10 +334,10 @@ func TestLongMembership(t *testing.T) {
 		m.must(m.procs[id].Start())
 		m.ctl("cluster", "join", id, m.links[id])
 	}
-	m.are("~nexus-1", "nexus-2", "~nexus-5")
+	m.awaitMembers("~nexus-1", "nexus-2", "~nexus-5")
 	// nexus-5 has its complete audit log. nexus-1 lost a part of its log earlier.
 	m.ctl("audit", "verify", filepath.Join(m.data("nexus-5"), "audit"), "--peer", "nexus-5")
-	m.has("a/fourth", "4")
+	m.wantSecret("a/fourth", "4")
 }
 
 // With the automatic removal of dead peers, a dead peer is removed, but never below the least
@@ -345,9 +345,9 @@ func TestLongMembership(t *testing.T) {
 func TestSlowDeadPeerIsRemoved(t *testing.T) {
 	t.Parallel()
 	m := newMembership(t, harness.Options{Voters: 4, Args: []string{"--dead-peer-after", "3s", "--drain-grace", "0s"}})
-	m.are("nexus-1", "nexus-2", "nexus-3", "nexus-4")
+	m.awaitMembers("nexus-1", "nexus-2", "nexus-3", "nexus-4")
 	m.procs["nexus-4"].Kill()
-	m.are("nexus-1", "nexus-2", "nexus-3")
+	m.awaitMembers("nexus-1", "nexus-2", "nexus-3")
 	m.procs["nexus-3"].Kill()
 	for began := time.Now(); time.Since(began) < 6*time.Second; {
 		if s, err := m.status(); err == nil && len(s.Peers) != 3 {

@@ -23,7 +23,7 @@ func TestLongSealedPeersForgetTheirKeys(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("SKIPPED: only root may look into a peer")
 	}
-	c := up(t)
+	c := startDevCluster(t)
 	must := func(err error) {
 		if err != nil {
 			t.Helper()
@@ -36,10 +36,10 @@ func TestLongSealedPeersForgetTheirKeys(t *testing.T) {
 		Shards map[int][32]byte `json:"shards"`
 	}
 	on := true
-	_, err := cl.PutSettings(ctx, types.SettingsRequest{WireRecovery: &on})
+	_, err := cl.PutSettings(ctx, types.SettingsRequest{SpikeRecovery: &on})
 	must(err)
 	const asked = 0
-	must(c.client("spike/pilot/role/recover", asked).Wire(ctx, types.WireRecover, "", struct{}{}, &answer))
+	must(c.client("spike/pilot/role/recover", asked).CallSpike(ctx, types.SpikeRouteRecover, "", struct{}{}, &answer))
 	status, err := cl.Status(ctx)
 	must(err)
 	c.eventually("the keys are rotated", func() error {

@@ -32,10 +32,10 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &crashing{brokenCluster: broken(t, harness.Options{Voters: 3, Keepers: 3, Binaries: programs, Failpoints: true, Args: []string{"--archive", "file://" + t.TempDir()}}), stop: make(chan struct{})}
-	c.all = c.client(harness.Superuser)
+	c := &crashCluster{faultCluster: newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Binaries: programs, Failpoints: true, Args: []string{"--archive", "file://" + t.TempDir()}}), stop: make(chan struct{})}
+	c.all = c.client(harness.SuperuserPath)
 	for i := range c.Peers() {
-		c.each = append(c.each, c.client(harness.Superuser, i))
+		c.each = append(c.each, c.client(harness.SuperuserPath, i))
 	}
 	c.eventually("the level has risen", func() error { return c.all.RotateKeys(ctx, "audit-path") })
 	put := func(path, value string) (index uint64) {
@@ -52,7 +52,7 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 				return err
 			}
 			for _, p := range s.Peers {
-				if p.Archive != nil && p.Archive.Shipped >= index {
+				if p.Archive != nil && p.Archive.ShippedIndex >= index {
 					return nil
 				}
 			}
@@ -100,7 +100,7 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 		if c.must(err); repeated.RestoredAt != done.RestoredAt || done.RestoredAt == 0 {
 			t.Errorf("%s: restored at %d, and again at %d", step, done.RestoredAt, repeated.RestoredAt)
 		}
-		c.eventually("all peers serve the same state", func() error { return c.Whole(ctx, c.all) })
+		c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, c.all) })
 		for i, cl := range c.each {
 			if v, err := value(cl); err != nil || v != "archived" {
 				t.Errorf("%s: through %s it is %q, %v", step, harness.PeerName(i), v, err)
@@ -112,7 +112,7 @@ func TestLongCrashesInRestoreLive(t *testing.T) {
 	}
 	// The same with the commands of an operator.
 	shipped(put("state", "later"))
-	socket, err := c.Authority.Add(harness.Superuser)
+	socket, err := c.Authority.Add(harness.SuperuserPath)
 	c.must(err)
 	run := func(args ...string) (string, error) {
 		cmd := exec.Command(filepath.Join(bin, "spikectl"), append([]string{"--socket", socket, "--trust-root", harness.TrustDomain,
@@ -156,8 +156,8 @@ func exitStatus(err error) int {
 func BenchmarkRestoreLive(b *testing.B) {
 	const secrets, batch, writers = 100_000, 50, 16
 	for range b.N {
-		c := broken(b, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", "file://" + b.TempDir()}})
-		cl := c.client(harness.Superuser)
+		c := newFaultCluster(b, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", "file://" + b.TempDir()}})
+		cl := c.client(harness.SuperuserPath)
 		c.eventually("the level has risen", func() error { return cl.RotateKeys(ctx, "audit-path") })
 		fill := func(prefix string) {
 			var next atomic.Int64
@@ -180,7 +180,7 @@ func BenchmarkRestoreLive(b *testing.B) {
 		}
 		most := func() (mib float64) {
 			for i := range c.Peers() {
-				pid, _, _ := c.Peer(i).Running()
+				pid, _, _ := c.Peer(i).PID()
 				text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 				c.must(err)
 				kib, err := strconv.ParseFloat(regexp.MustCompile(`VmHWM:\s*(\d+)`).FindStringSubmatch(string(text))[1], 64)
@@ -201,7 +201,7 @@ func BenchmarkRestoreLive(b *testing.B) {
 				return err
 			}
 			for _, p := range s.Peers {
-				if p.Archive != nil && p.Archive.Shipped >= last.Index {
+				if p.Archive != nil && p.Archive.ShippedIndex >= last.Index {
 					return nil
 				}
 			}
@@ -214,14 +214,14 @@ func BenchmarkRestoreLive(b *testing.B) {
 		planned := time.Since(began)
 		began = time.Now()
 		var staging time.Duration
-		_, err = cl.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, func(l types.RestoreLine) {
+		_, err = cl.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, func(l types.RestoreEvent) {
 			if l.Step == "staging" && staging == 0 {
 				staging = time.Since(began)
 			}
 		})
 		c.must(err)
 		for i := range c.Peers() {
-			got, _, err := c.client(harness.Superuser, i).Get(ctx, "mark", 0)
+			got, _, err := c.client(harness.SuperuserPath, i).Get(ctx, "mark", 0)
 			if c.must(err); got["v"] != "archived" {
 				b.Errorf("peer %d: %v", i+1, got)
 			}

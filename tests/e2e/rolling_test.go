@@ -35,8 +35,8 @@ func BenchmarkRollingRestart(b *testing.B) {
 // returns the longest times without an answer, for clients of all peers and for clients of one
 // peer.
 func rollingRestart(t testing.TB, grace string) (all, single time.Duration) {
-	c := broken(t, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--drain-grace", grace}})
-	operator := c.client(harness.Superuser)
+	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, Args: []string{"--drain-grace", grace}})
+	operator := c.client(harness.SuperuserPath)
 	var (
 		wg   sync.WaitGroup
 		mu   sync.Mutex
@@ -64,7 +64,7 @@ func rollingRestart(t testing.TB, grace string) (all, single time.Duration) {
 		})
 	}
 	for w := range len(made) {
-		cl := c.client(harness.Superuser, 0, 1, 2)
+		cl := c.client(harness.SuperuserPath, 0, 1, 2)
 		path := fmt.Sprintf("rolling/%d", w/2)
 		work(&all, func(int) error {
 			if w%2 == 1 {
@@ -81,7 +81,7 @@ func rollingRestart(t testing.TB, grace string) (all, single time.Duration) {
 		})
 	}
 	for i := range c.Peers() {
-		cl := c.client(harness.Superuser, i)
+		cl := c.client(harness.SuperuserPath, i)
 		work(&single, func(int) error {
 			_, err := cl.List(ctx, types.ListRequest{Prefix: "rolling/"})
 			return err
@@ -96,7 +96,7 @@ func rollingRestart(t testing.TB, grace string) (all, single time.Duration) {
 	}
 	close(done)
 	wg.Wait()
-	c.eventually("all peers serve the same state", func() error { return c.Whole(ctx, operator) })
+	c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, operator) })
 	var total int64
 	for w := range made {
 		total += made[w].Load()

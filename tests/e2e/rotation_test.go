@@ -23,12 +23,12 @@ import (
 func TestSlowRotationOfIdentities(t *testing.T) {
 	t.Parallel()
 	const life = 6 * time.Second
-	c := broken(t, harness.Options{Voters: 3, Keepers: 3, TTL: life})
-	operator := c.client(harness.Superuser)
-	old, err := c.Authority.Issue(harness.Superuser, time.Hour)
+	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, SVIDLifetime: life})
+	operator := c.client(harness.SuperuserPath)
+	old, err := c.Authority.Issue(harness.SuperuserPath, time.Hour)
 	c.must(err)
 	oldBundle := c.Authority.Bundle()
-	if err := readOnce(web(identity.New(old, oldBundle)), c.APIs(0)[0]); err != nil {
+	if err := readOnce(newHTTPClient(identity.NewSource(old, oldBundle)), c.APIs(0)[0]); err != nil {
 		t.Fatal(err)
 	}
 	term := settled(c, operator)
@@ -38,13 +38,13 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	var asking sync.RWMutex // held for reading during a request
 	var sources []*identity.Source
 	for i := range c.Peers() {
-		source, err := c.Source(ctx, harness.Superuser)
+		source, err := c.Source(ctx, harness.SuperuserPath)
 		c.must(err)
 		t.Cleanup(func() { source.Close() })
 		sources = append(sources, source)
 		wg.Go(func() {
 			// This client keeps its connections and makes no retries.
-			for cl := web(source); ; {
+			for cl := newHTTPClient(source); ; {
 				select {
 				case <-done:
 					return
@@ -84,7 +84,7 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	// the clients wait until they know the new authority.
 	asking.Lock()
 	c.must(c.Authority.RotateAuthority())
-	next, err := c.Authority.Issue(harness.Superuser, time.Hour)
+	next, err := c.Authority.Issue(harness.SuperuserPath, time.Hour)
 	c.must(err)
 	for _, s := range sources {
 		verify := s.Client(func(spiffeid.ID) error { return nil }).VerifyConnection
@@ -100,20 +100,20 @@ func TestSlowRotationOfIdentities(t *testing.T) {
 	if now := settled(c, operator); now != term {
 		t.Errorf("the term was %d and is %d: a leader was lost", term, now)
 	}
-	if err := readOnce(web(identity.New(old, c.Authority.Bundle())), c.APIs(0)[0]); err == nil {
+	if err := readOnce(newHTTPClient(identity.NewSource(old, c.Authority.Bundle())), c.APIs(0)[0]); err == nil {
 		t.Error("an SVID of the old authority was admitted")
 	}
-	if err := readOnce(web(identity.New(next, oldBundle)), c.APIs(0)[0]); err == nil {
+	if err := readOnce(newHTTPClient(identity.NewSource(next, oldBundle)), c.APIs(0)[0]); err == nil {
 		t.Error("a peer shows an SVID of the old authority")
 	}
-	if err := readOnce(web(identity.New(next, c.Authority.Bundle())), c.APIs(0)[0]); err != nil {
+	if err := readOnce(newHTTPClient(identity.NewSource(next, c.Authority.Bundle())), c.APIs(0)[0]); err != nil {
 		t.Errorf("with an SVID of the new authority: %v", err)
 	}
 }
 
-// web returns an HTTP client that keeps its connections.
-func web(as *identity.Source) *http.Client {
-	return &http.Client{Timeout: patience, Transport: &http.Transport{TLSClientConfig: as.Client(func(spiffeid.ID) error { return nil })}}
+// newHTTPClient returns an HTTP client that keeps its connections.
+func newHTTPClient(as *identity.Source) *http.Client {
+	return &http.Client{Timeout: timeout, Transport: &http.Transport{TLSClientConfig: as.Client(func(spiffeid.ID) error { return nil })}}
 }
 
 // readOnce reads through one peer, with one request.
@@ -126,7 +126,7 @@ func readOnce(cl *http.Client, api string) error {
 }
 
 // settled waits for a leader and returns its term.
-func settled(c *brokenCluster, operator *client.Client) uint64 {
+func settled(c *faultCluster, operator *client.Client) uint64 {
 	c.t.Helper()
 	c.leader(operator)
 	s, err := status(operator)

@@ -17,8 +17,8 @@ import (
 // stay sealed. After an operator unseals the cluster, all acknowledged writes are there.
 func TestSlowSealUnderLoad(t *testing.T) {
 	t.Parallel()
-	c := broken(t, harness.Options{Voters: 3, Keepers: 3, Links: true})
-	super := c.client(harness.Superuser)
+	c := newFaultCluster(t, harness.Options{Voters: 3, Keepers: 3, LinkProxies: true})
+	super := c.client(harness.SuperuserPath)
 	_, err := super.Put(ctx, "first", map[string]string{"v": "1"}, nil)
 	c.must(err)
 	leader := c.leader(super)
@@ -29,7 +29,7 @@ func TestSlowSealUnderLoad(t *testing.T) {
 	var mu sync.Mutex
 	acknowledged := []string{"first"}
 	for i := range 3 {
-		cl := c.client(harness.Superuser, i)
+		cl := c.client(harness.SuperuserPath, i)
 		wg.Go(func() {
 			for n := range 1 << 20 {
 				limit, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -58,12 +58,12 @@ func TestSlowSealUnderLoad(t *testing.T) {
 	})
 	sealing.Store(true)
 	c.Links.Partition([]int{cut}, []int{leader, other})
-	c.must(c.client(harness.Superuser, other).Seal(ctx, ""))
+	c.must(c.client(harness.SuperuserPath, other).Seal(ctx, ""))
 	refused := func(i int) {
 		t.Helper()
 		limit, cancel := context.WithTimeout(ctx, 700*time.Millisecond)
 		defer cancel()
-		if _, _, err := c.client(harness.Superuser, i).Get(limit, "first", 0); err == nil {
+		if _, _, err := c.client(harness.SuperuserPath, i).Get(limit, "first", 0); err == nil {
 			t.Errorf("%s served after the seal was acknowledged", harness.PeerName(i))
 		}
 	}
@@ -90,9 +90,9 @@ func TestSlowSealUnderLoad(t *testing.T) {
 		refused(i)
 	}
 	c.must(super.Unseal(ctx, ""))
-	c.eventually("all peers serve the same state", func() error { return c.Whole(ctx, super) })
+	c.eventually("all peers serve the same state", func() error { return c.CheckConverged(ctx, super) })
 	for i := range 3 {
-		cl := c.client(harness.Superuser, i)
+		cl := c.client(harness.SuperuserPath, i)
 		for _, path := range acknowledged {
 			if _, _, err := cl.Get(ctx, path, 0); err != nil {
 				t.Fatalf("%s through %s: %v", path, harness.PeerName(i), err)

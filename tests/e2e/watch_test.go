@@ -17,9 +17,9 @@ import (
 // and in order, and ends cleanly when it is interrupted.
 func TestSlowWatchUnderKills(t *testing.T) {
 	t.Parallel()
-	c := up(t)
+	c := startDevCluster(t)
 	cl := c.client(superuser)
-	c.whole(cl)
+	c.awaitConvergence(cl)
 	watch := exec.Command(filepath.Join(bin, "spikectl"), "secret", "watch", "feed/", "--format", "json")
 	watch.Env = os.Environ()
 	for name, value := range c.env {
@@ -63,7 +63,7 @@ func TestSlowWatchUnderKills(t *testing.T) {
 		c.kill(peerName(i))
 		write()
 		c.start(peerName(i))
-		c.whole(cl)
+		c.awaitConvergence(cl)
 	}
 	write()
 	if err := watch.Process.Signal(os.Interrupt); err != nil {

@@ -41,32 +41,32 @@ var (
 	Poll       = localcluster.Poll
 )
 
-// Superuser is the SPIFFE path of an identity with all rights.
-const Superuser = "/spike/pilot/role/superuser"
+// SuperuserPath is the SPIFFE path of an identity with all rights.
+const SuperuserPath = "/spike/pilot/role/superuser"
 
 // Options describe the cluster to start.
 type Options struct {
 	Dir      string // used by this cluster only; short, because socket paths have a limit
 	Binaries string // directory with nexus and keeper
-	// Versions has the directories of other builds, by the name of the process.
-	Versions map[string]string
-	Voters   int // voters that form the cluster: nexus-1 …
-	Learners int // learners that join; their names continue the numbers
-	Keepers  int // keeper-1 …; 0 means 1
-	// Links puts a proxy before the port of each peer. Namespaces gives each process a separate
+	// BinariesByProcess has the directories of other builds, by the name of the process.
+	BinariesByProcess map[string]string
+	Voters            int // voters that form the cluster: nexus-1 …
+	Learners          int // learners that join; their names continue the numbers
+	Keepers           int // keeper-1 …; 0 means 1
+	// LinkProxies puts a proxy before the port of each peer. Namespaces gives each process a separate
 	// network instead. This needs Linux, root, and the commands ip, tc and nft.
-	Links, Namespaces bool
-	// Disks puts a file system with faults under the data directory of each peer. This needs root.
-	Disks bool
-	// Store runs an S3 server, to which all peers archive.
-	Store bool
+	LinkProxies, Namespaces bool
+	// FaultyDisks puts a file system with faults under the data directory of each peer. This needs root.
+	FaultyDisks bool
+	// S3Archive runs an S3 server, to which all peers archive.
+	S3Archive bool
 	// Supervise restarts peers that end by themselves.
 	Supervise bool
-	// TTL is the lifetime of SVIDs; 0 means devca.DefaultTTL.
-	TTL time.Duration
-	// Args are additional arguments of every nexus. ArgsOf has those of single peers, by name.
-	Args   []string
-	ArgsOf map[string][]string
+	// SVIDLifetime is the lifetime of SVIDs; 0 means devca.DefaultTTL.
+	SVIDLifetime time.Duration
+	// Args are additional arguments of every nexus. ArgsByPeer has those of single peers, by name.
+	Args       []string
+	ArgsByPeer map[string][]string
 	// Env has additional variables for every process.
 	Env []string
 	// Failpoints makes every process read from a file the step at which it dies. Arm writes this
@@ -76,24 +76,24 @@ type Options struct {
 
 // Cluster is a running cluster. It is safe for concurrent use.
 type Cluster struct {
-	Authority *devca.Authority
-	Links     *Links          // nil without Options.Links and Options.Namespaces
-	Store     *s3server.Proxy // proxy before the S3 server; nil without Options.Store
-	Archive   string          // address of the archive in that store
+	Authority  *devca.Authority
+	Links      *Links          // nil without Options.LinkProxies and Options.Namespaces
+	S3Proxy    *s3server.Proxy // proxy before the S3 server; nil without Options.S3Archive
+	ArchiveURL string          // address of the archive in that store
 
-	o       Options
-	local   *localcluster.Cluster
-	network *network // nil without Options.Namespaces
-	peers   []*process.Child
-	keepers []*process.Child
-	disks   []*faultfs.FS
-	store   *s3server.Server
-	metrics []string
-	closing chan struct{} // closed by Close
+	o        Options
+	local    *localcluster.Cluster
+	network  *network // nil without Options.Namespaces
+	peers    []*process.Child
+	keepers  []*process.Child
+	disks    []*faultfs.FS
+	s3Server *s3server.Server
+	metrics  []string
+	closing  chan struct{} // closed by Close
 
-	mu        sync.Mutex // guards the next fields
-	addresses []string   // addresses of the peers for one another
-	moves     int        // number of times that all of them have changed
+	mu             sync.Mutex // guards the next fields
+	addresses      []string   // addresses of the peers for one another
+	readdressCount int        // number of times that all of them have changed
 }
 
 // Start starts all processes, initialises the cluster, and waits until all peers serve. ctx bounds
@@ -107,7 +107,7 @@ func Start(ctx context.Context, o Options) (*Cluster, error) {
 }
 
 func (c *Cluster) start(ctx context.Context) (err error) {
-	c.local, err = localcluster.Open(ctx, localcluster.Options{Dir: c.o.Dir, Sockets: c.path("sockets"), Binaries: c.o.Binaries, TTL: c.o.TTL})
+	c.local, err = localcluster.Open(ctx, localcluster.Options{Dir: c.o.Dir, SocketDir: c.path("sockets"), BinDir: c.o.Binaries, TTL: c.o.SVIDLifetime})
 	if err != nil {
 		return err
 	}
@@ -115,7 +115,7 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 	if err := c.plan(ctx); err != nil {
 		return err
 	}
-	if c.o.Disks {
+	if c.o.FaultyDisks {
 		if err := c.mount(); err != nil {
 			return err
 		}
@@ -129,7 +129,7 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 // plan prepares the processes, and starts the services that they need.
 func (c *Cluster) plan(ctx context.Context) error {
 	total := c.o.Voters + c.o.Learners
-	if c.o.Links || c.o.Namespaces {
+	if c.o.LinkProxies || c.o.Namespaces {
 		c.Links = newLinks(total)
 	}
 	if c.o.Namespaces {
@@ -137,7 +137,7 @@ func (c *Cluster) plan(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		c.network, c.Links.wires = network, network
+		c.network, c.Links.driver = network, network
 	}
 	listen := make([]string, total)
 	for i := range total {
@@ -147,17 +147,17 @@ func (c *Cluster) plan(ctx context.Context) error {
 		}
 	}
 	c.addresses = slices.Clone(listen)
-	if c.o.Links && !c.o.Namespaces {
+	if c.o.LinkProxies && !c.o.Namespaces {
 		proxy, err := newProxy(c.Links, slices.Clone(listen), c.pids)
 		if err != nil {
 			return err
 		}
-		c.Links.wires = proxy
+		c.Links.driver = proxy
 		for i := range total {
 			c.addresses[i] = proxy.address(i)
 		}
 	}
-	archive, err := c.openStore(ctx)
+	archive, err := c.startS3(ctx)
 	if err != nil {
 		return err
 	}
@@ -178,21 +178,21 @@ func (c *Cluster) plan(ctx context.Context) error {
 		}
 		c.metrics = append(c.metrics, p.Metrics)
 		p.DataDir = c.DataDir(i)
-		p.Args = slices.Concat(archive, c.o.Args, c.o.ArgsOf[PeerName(i)], c.places(i, listen[i], c.addresses))
+		p.Args = slices.Concat(archive, c.o.Args, c.o.ArgsByPeer[PeerName(i)], c.addressArgs(i, listen[i], c.addresses))
 	}
-	if err := c.local.Plan(keepers, peers); err != nil {
+	if err := c.local.CreateProcesses(keepers, peers); err != nil {
 		return err
 	}
 	c.peers, c.keepers = c.local.Peers, c.local.Keepers
 	for node, p := range slices.Concat(c.peers, c.keepers) {
-		c.equip(p, node)
+		c.applyProcessOptions(p, node)
 	}
 	return nil
 }
 
-// equip sets the options of a process that the test has chosen.
-func (c *Cluster) equip(p *process.Child, node int) {
-	if dir := c.o.Versions[p.Name]; dir != "" {
+// applyProcessOptions sets the options of a process that the test has chosen.
+func (c *Cluster) applyProcessOptions(p *process.Child, node int) {
+	if dir := c.o.BinariesByProcess[p.Name]; dir != "" {
 		p.Binary = filepath.Join(dir, filepath.Base(p.Binary))
 	}
 	if c.network != nil {
@@ -203,7 +203,7 @@ func (c *Cluster) equip(p *process.Child, node int) {
 		p.Env = append(p.Env, "SPIKE_FAILPOINT=@"+c.path("data", p.Name+".failpoint"))
 	}
 	if c.o.Supervise && node < len(c.peers) {
-		p.Died = c.supervise
+		p.OnUnexpectedExit = c.supervise
 	}
 }
 
@@ -221,11 +221,11 @@ func (c *Cluster) linkAddress(node, place int) (string, error) {
 	if c.network == nil {
 		return freeAddress()
 	}
-	return c.network.link(node, place) + ":8555", nil
+	return c.network.linkAddress(node, place) + ":8555", nil
 }
 
-// places returns the arguments of peer i with its own address and those of the other peers.
-func (c *Cluster) places(i int, listen string, addresses []string) []string {
+// addressArgs returns the arguments of peer i with its own address and those of the other peers.
+func (c *Cluster) addressArgs(i int, listen string, addresses []string) []string {
 	var voters []string
 	for v := range c.o.Voters {
 		voters = append(voters, PeerName(v)+"="+addresses[v])
@@ -242,20 +242,20 @@ func (c *Cluster) places(i int, listen string, addresses []string) []string {
 func (c *Cluster) Readdress() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.moves++
+	c.readdressCount++
 	listen := make([]string, len(c.peers))
 	for i := range c.peers {
 		if c.network != nil {
-			if err := c.network.setLink(i, c.moves); err != nil {
+			if err := c.network.setLinkAddress(i, c.readdressCount); err != nil {
 				return err
 			}
 		}
 		var err error
-		if listen[i], err = c.linkAddress(i, c.moves); err != nil {
+		if listen[i], err = c.linkAddress(i, c.readdressCount); err != nil {
 			return err
 		}
 		c.addresses[i] = listen[i]
-		if p, ok := c.wires().(*proxy); ok {
+		if p, ok := c.linkDriver().(*proxy); ok {
 			if c.addresses[i], err = p.readdress(i, listen[i]); err != nil {
 				return err
 			}
@@ -263,22 +263,22 @@ func (c *Cluster) Readdress() error {
 	}
 	for i, peer := range c.peers {
 		fixed := slices.Index(peer.Args, "--peer-listen")
-		peer.Args = slices.Concat(peer.Args[:fixed], c.places(i, listen[i], c.addresses), []string{"--advertise", c.addresses[i]})
+		peer.Args = slices.Concat(peer.Args[:fixed], c.addressArgs(i, listen[i], c.addresses), []string{"--advertise", c.addresses[i]})
 	}
 	return nil
 }
 
-// wires returns the links between the peers, or nil if nothing is between them.
-func (c *Cluster) wires() wires {
+// linkDriver returns the links between the peers, or nil if nothing is between them.
+func (c *Cluster) linkDriver() linkDriver {
 	if c.Links == nil {
 		return nil
 	}
-	return c.Links.wires
+	return c.Links.driver
 }
 
-// Arm makes a process kill itself when it next reaches a step. After a restart it runs normally. An
+// ArmFailpoint makes a process kill itself when it next reaches a step. After a restart it runs normally. An
 // empty step disarms the process. Arm needs Options.Failpoints.
-func (c *Cluster) Arm(p *process.Child, step failpoint.Name) error {
+func (c *Cluster) ArmFailpoint(p *process.Child, step failpoint.Name) error {
 	file := c.path("data", p.Name+".failpoint")
 	if step == "" {
 		return os.RemoveAll(file)
@@ -291,16 +291,16 @@ func (c *Cluster) Arm(p *process.Child, step failpoint.Name) error {
 
 // ArmFreeze makes a process freeze at a step, until it is thawed.
 func (c *Cluster) ArmFreeze(p *process.Child, step failpoint.Name) error {
-	return c.Arm(p, failpoint.Freeze+step)
+	return c.ArmFailpoint(p, failpoint.FreezePrefix+step)
 }
 
-// Disarm undoes Arm. It reports whether that was in time: otherwise the process has reached the step.
-func (c *Cluster) Disarm(p *process.Child) bool {
+// DisarmFailpoint undoes ArmFailpoint. It reports whether that was in time: otherwise the process has reached the step.
+func (c *Cluster) DisarmFailpoint(p *process.Child) bool {
 	return os.Remove(c.path("data", p.Name+".failpoint")) == nil
 }
 
-// Reached reports whether a process died or froze at the step of the last Arm.
-func (c *Cluster) Reached(p *process.Child) bool {
+// ReachedFailpoint reports whether a process died or froze at the step of the last ArmFailpoint.
+func (c *Cluster) ReachedFailpoint(p *process.Child) bool {
 	_, err := os.Stat(c.path("data", p.Name+".failpoint"))
 	return errors.Is(err, os.ErrNotExist)
 }
@@ -321,7 +321,7 @@ func (c *Cluster) bringUp(ctx context.Context) error {
 	}); err != nil {
 		return fmt.Errorf("giving the cluster its key: %w", err)
 	}
-	operator, done, err := c.Client(ctx, Superuser)
+	operator, done, err := c.Client(ctx, SuperuserPath)
 	if err != nil {
 		return err
 	}
@@ -331,11 +331,11 @@ func (c *Cluster) bringUp(ctx context.Context) error {
 			return fmt.Errorf("adding %s: %w", PeerName(i), err)
 		}
 	}
-	return Poll(ctx, func() error { return c.Whole(ctx, operator) })
+	return Poll(ctx, func() error { return c.CheckConverged(ctx, operator) })
 }
 
-// Whole returns nil if all members serve the same state at one index.
-func (c *Cluster) Whole(ctx context.Context, operator *client.Client) error {
+// CheckConverged returns nil if all members serve the same state at one index.
+func (c *Cluster) CheckConverged(ctx context.Context, operator *client.Client) error {
 	status, err := operator.Status(ctx)
 	if err != nil {
 		return err
@@ -346,8 +346,8 @@ func (c *Cluster) Whole(ctx context.Context, operator *client.Client) error {
 	for _, p := range status.Peers {
 		first := status.Peers[0]
 		switch {
-		case !p.Reachable || p.Sealed || p.Damaged > 0:
-			return fmt.Errorf("%s is %s, sealed %v, with %d damaged records: %s", p.ID, p.State, p.Sealed, p.Damaged, p.Reason)
+		case !p.Reachable || p.Sealed || p.DamagedRecords > 0:
+			return fmt.Errorf("%s is %s, sealed %v, with %d damaged records: %s", p.ID, p.State, p.Sealed, p.DamagedRecords, p.Reason)
 		case p.AppliedIndex != first.AppliedIndex:
 			return fmt.Errorf("%s is at index %d, %s at %d", p.ID, p.AppliedIndex, first.ID, first.AppliedIndex)
 		case p.StateHash != first.StateHash:
@@ -365,7 +365,7 @@ func (c *Cluster) Peer(i int) *process.Child { return c.peers[i] }
 
 // DataDir returns the data directory of peer i.
 func (c *Cluster) DataDir(i int) string {
-	if c.o.Disks {
+	if c.o.FaultyDisks {
 		return c.path("disks", PeerName(i), "data")
 	}
 	return c.path("data", PeerName(i))
@@ -393,14 +393,14 @@ func (c *Cluster) PeerListen(i int) string {
 	return args[slices.Index(args, "--peer-listen")+1]
 }
 
-// Metrics returns the address of a peer's metrics and probes.
-func (c *Cluster) Metrics(i int) string { return c.metrics[i] }
+// MetricsAddress returns the address of a peer's metrics and probes.
+func (c *Cluster) MetricsAddress(i int) string { return c.metrics[i] }
 
 // pids returns the numbers of the peers by process id.
 func (c *Cluster) pids() map[int]int {
 	all := map[int]int{}
 	for i, p := range c.peers {
-		if pid, _, ok := p.Running(); ok {
+		if pid, _, ok := p.PID(); ok {
 			all[pid] = i
 		}
 	}
@@ -428,7 +428,7 @@ func (c *Cluster) ClientWith(ctx context.Context, path string, with []func(*clie
 	if err != nil {
 		return nil, nil, err
 	}
-	patient := func(cfg *client.Config) { cfg.Patience = 90 * time.Second }
+	patient := func(cfg *client.Config) { cfg.Timeout = 90 * time.Second }
 	return localcluster.NewClient(ctx, socket, c.APIs(peers...), append([]func(*client.Config){patient}, with...)...)
 }
 
@@ -447,8 +447,8 @@ func (c *Cluster) APIs(peers ...int) (list []string) {
 	return list
 }
 
-// Logs writes the end of each process's log to w.
-func (c *Cluster) Logs(w io.Writer, bytesOfEach int) {
+// WriteLogTails writes the end of each process's log to w.
+func (c *Cluster) WriteLogTails(w io.Writer, bytesOfEach int) {
 	names, _ := filepath.Glob(c.path("logs", "*.log"))
 	for _, name := range names {
 		raw, _ := os.ReadFile(name)
@@ -460,7 +460,7 @@ func (c *Cluster) Logs(w io.Writer, bytesOfEach int) {
 func (c *Cluster) Close() {
 	close(c.closing)
 	for _, d := range c.disks {
-		d.Suffer(faultfs.Fault{}) // a process that waits for its disk cannot be killed
+		d.SetFault(faultfs.Fault{}) // a process that waits for its disk cannot be killed
 	}
 	for _, p := range append(c.peers, c.keepers...) {
 		p.Thaw()
@@ -469,10 +469,10 @@ func (c *Cluster) Close() {
 	if err := c.unmount(); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 	}
-	if w := c.wires(); w != nil {
+	if w := c.linkDriver(); w != nil {
 		w.close()
 	}
-	c.closeStore()
+	c.stopS3()
 	if c.local != nil {
 		c.local.Close()
 	}

@@ -23,7 +23,7 @@ func (c *Cluster) mount() error {
 	return nil
 }
 
-// Disk returns the disk under the data directory of peer i. It needs Options.Disks.
+// Disk returns the disk under the data directory of peer i. It needs Options.FaultyDisks.
 func (c *Cluster) Disk(i int) *faultfs.FS { return c.disks[i] }
 
 // PowerLoss kills peers at the same time. Their disks lose all data that was not durable: see
@@ -37,7 +37,7 @@ func (c *Cluster) PowerLoss(random *rand.Rand, peers ...int) error {
 			some = rand.New(rand.NewPCG(random.Uint64(), random.Uint64()))
 		}
 		wait.Go(func() {
-			failed[k] = c.peers[i].KillAnd(func() error { return c.disks[i].LosePower(some) })
+			failed[k] = c.peers[i].KillAndRun(func() error { return c.disks[i].LosePower(some) })
 		})
 	}
 	wait.Wait()
@@ -52,8 +52,8 @@ func (c *Cluster) unmount() (failed error) {
 	return failed
 }
 
-// restartAfter is the pause before a restart, as with systemd and Kubernetes.
-const restartAfter = time.Second
+// restartDelay is the pause before a restart, as with systemd and Kubernetes.
+const restartDelay = time.Second
 
 // supervise restarts a process that has ended by itself, unless its exit status says that a restart
 // does not help.
@@ -64,7 +64,7 @@ func (c *Cluster) supervise(p *process.Child, how string) {
 	go func() {
 		select {
 		case <-c.closing:
-		case <-time.After(restartAfter):
+		case <-time.After(restartDelay):
 			_ = p.Start() // the test may have started it already
 		}
 	}()

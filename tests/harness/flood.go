@@ -22,69 +22,69 @@ import (
 // Flood holds connections at all ports of a cluster, like clients that have no rights. When a port
 // ends a connection, the flood opens another one.
 type Flood struct {
-	end  context.CancelFunc
-	wait sync.WaitGroup
-	all  []*siege
+	cancel context.CancelFunc
+	wait   sync.WaitGroup
+	groups []*floodGroup
 }
 
 // Numbers of connections that a flood holds. A port admits 1,024 unfinished handshakes, and an API
 // runs 256 requests.
 const (
-	floodUnfinished = 1200 // at each API and each Keeper
-	floodOthers     = 100  // at each other port
-	floodIdle       = 64   // of one identity, at each API
-	floodDenied     = 64   // of one identity, each with a request per second, at each API
-	floodSlow       = 64   // with unfinished requests, of each of floodIdentities, at each API
-	floodIdentities = 4
+	floodPendingHandshakes = 1200 // at each API and each Keeper
+	floodConnsPerOtherPort = 100  // at each other port
+	floodIdle              = 64   // of one identity, at each API
+	floodDenied            = 64   // of one identity, each with a request per second, at each API
+	floodSlow              = 64   // with unfinished requests, of each of floodIdentities, at each API
+	floodIdentities        = 4
 )
 
-// floodRise is the time in which a flood opens its first connections.
-const floodRise = 5 * time.Second
+// floodRampUp is the time in which a flood opens its first connections.
+const floodRampUp = 5 * time.Second
 
-// held is a kind of connection that a flood holds.
-type held struct {
-	what   string
-	copies int
-	config *tls.Config // nil: no handshake
-	begin  string      // sent at once
-	more   string      // sent each second
+// floodConnKind is a kind of connection that a flood holds.
+type floodConnKind struct {
+	name           string
+	count          int
+	config         *tls.Config // nil: no handshake
+	initialBytes   string      // sent at once
+	bytesPerSecond string      // sent each second
 }
 
-// siege has the connections of one kind at one port.
-type siege struct {
-	held
+// floodGroup has the connections of one kind at one port.
+type floodGroup struct {
+	floodConnKind
 	address string
 	opened  atomic.Int64
 }
 
 // Flood begins a flood. It lasts until Stop.
 func (c *Cluster) Flood(ctx context.Context) (*Flood, error) {
-	silent := held{what: "silent connections", copies: floodUnfinished / 2}
-	half := held{what: "unfinished handshakes", copies: floodUnfinished / 2, begin: "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", more: "x"}
-	garbage := held{what: "garbage", copies: floodOthers / 2, begin: "GET / HTTP/1.1\r\n\r\n", more: "x"}
-	bodies := held{what: "unfinished requests", copies: floodOthers, begin: "GET /livez HTTP/1.1\r\nHost: nexus\r\nContent-Length: 1000\r\n\r\n", more: "x"}
-	few := func(h held) held { h.copies = floodOthers / 2; return h }
+	silent := floodConnKind{name: "silent connections", count: floodPendingHandshakes / 2}
+	half := floodConnKind{name: "unfinished handshakes", count: floodPendingHandshakes / 2, initialBytes: "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", bytesPerSecond: "x"}
+	garbage := floodConnKind{name: "garbage", count: floodConnsPerOtherPort / 2, initialBytes: "GET / HTTP/1.1\r\n\r\n", bytesPerSecond: "x"}
+	bodies := floodConnKind{name: "unfinished requests", count: floodConnsPerOtherPort, initialBytes: "GET /livez HTTP/1.1\r\nHost: nexus\r\nContent-Length: 1000\r\n\r\n", bytesPerSecond: "x"}
+	few := func(h floodConnKind) floodConnKind { h.count = floodConnsPerOtherPort / 2; return h }
 	ask := "POST " + types.RouteSecretGet + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: "
 	denied := ask + "16\r\n\r\n" + `{"path":"flood"}`
-	identified := []held{
-		{what: "idle connections", copies: floodIdle},
-		{what: "denied requests", copies: floodDenied, begin: denied, more: denied},
+	identified := []floodConnKind{
+		{name: "idle connections", count: floodIdle},
+		{name: "denied requests", count: floodDenied, initialBytes: denied, bytesPerSecond: denied},
 	}
 	for range floodIdentities {
-		identified = append(identified, held{what: "slow bodies", copies: floodSlow, begin: ask + "1000\r\n\r\n{", more: " "})
+		identified = append(identified, floodConnKind{name: "slow bodies", count: floodSlow, initialBytes: ask + "1000\r\n\r\n{", bytesPerSecond: " "})
 	}
 	for i := range identified {
 		source, err := c.Source(ctx, fmt.Sprintf("/workload/flood-%d", i))
 		if err != nil {
 			return nil, err
 		}
-		identified[i].config, err = fixed(source.Client(func(spiffeid.ID) error { return nil }))
+		identified[i].config, err = withStaticCertificate(source.Client(func(spiffeid.ID) error { return nil }))
 		if err := errors.Join(err, source.Close()); err != nil {
 			return nil, err
 		}
 	}
 	run, end := context.WithCancel(context.Background())
-	f := &Flood{end: end}
+	f := &Flood{cancel: end}
 	for i, p := range c.peers {
 		f.hold(run, p.Address, identified...)
 		f.hold(run, p.Address, silent, half)
@@ -97,8 +97,8 @@ func (c *Cluster) Flood(ctx context.Context) (*Flood, error) {
 	return f, nil
 }
 
-// fixed returns a configuration with the current certificate, which needs no source any more.
-func fixed(c *tls.Config) (*tls.Config, error) {
+// withStaticCertificate returns a configuration with the current certificate, which needs no source any more.
+func withStaticCertificate(c *tls.Config) (*tls.Config, error) {
 	certificate, err := c.GetClientCertificate(&tls.CertificateRequestInfo{})
 	if err != nil {
 		return nil, err
@@ -106,19 +106,19 @@ func fixed(c *tls.Config) (*tls.Config, error) {
 	return &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{*certificate}}, nil
 }
 
-func (f *Flood) hold(ctx context.Context, address string, kinds ...held) {
+func (f *Flood) hold(ctx context.Context, address string, kinds ...floodConnKind) {
 	for _, h := range kinds {
-		s := &siege{held: h, address: strings.TrimPrefix(address, "https://")}
-		f.all = append(f.all, s)
-		for range s.copies {
+		s := &floodGroup{floodConnKind: h, address: strings.TrimPrefix(address, "https://")}
+		f.groups = append(f.groups, s)
+		for range s.count {
 			f.wait.Go(func() {
 				// The attack is not about processor time, so the flood rises slowly. Connections that begin at
 				// different times do not end together either.
-				for within := floodRise; ctx.Err() == nil; within = time.Second {
+				for within := floodRampUp; ctx.Err() == nil; within = time.Second {
 					select {
 					case <-ctx.Done():
 					case <-time.After(rand.N(within)):
-						_ = s.once(ctx)
+						_ = s.holdOneConn(ctx)
 					}
 				}
 			})
@@ -126,8 +126,8 @@ func (f *Flood) hold(ctx context.Context, address string, kinds ...held) {
 	}
 }
 
-// once holds one connection until the other side ends it.
-func (s *siege) once(ctx context.Context) error {
+// holdOneConn holds one connection until the other side ends it.
+func (s *floodGroup) holdOneConn(ctx context.Context) error {
 	c, err := (&net.Dialer{}).DialContext(ctx, "tcp", s.address)
 	if err != nil {
 		return err
@@ -141,13 +141,13 @@ func (s *siege) once(ctx context.Context) error {
 		}
 		c = t
 	}
-	if _, err := io.WriteString(c, s.begin); err != nil {
+	if _, err := io.WriteString(c, s.initialBytes); err != nil {
 		return err
 	}
 	s.opened.Add(1)
 	answer := make([]byte, 512)
 	for {
-		if s.more != "" {
+		if s.bytesPerSecond != "" {
 			_ = c.SetReadDeadline(time.Now().Add(time.Second))
 		}
 		for err = nil; err == nil; {
@@ -156,18 +156,18 @@ func (s *siege) once(ctx context.Context) error {
 		if !errors.Is(err, os.ErrDeadlineExceeded) {
 			return err
 		}
-		if _, err := io.WriteString(c, s.more); err != nil {
+		if _, err := io.WriteString(c, s.bytesPerSecond); err != nil {
 			return err
 		}
 	}
 }
 
-// Begun returns nil once the flood has opened as many connections of each kind as it holds, at each
+// CheckStarted returns nil once the flood has opened as many connections of each kind as it holds, at each
 // port.
-func (f *Flood) Begun() (missing error) {
-	for _, s := range f.all {
-		if n := s.opened.Load(); n < int64(s.copies) {
-			missing = errors.Join(missing, fmt.Errorf("%s at %s: %d of %d", s.what, s.address, n, s.copies))
+func (f *Flood) CheckStarted() (missing error) {
+	for _, s := range f.groups {
+		if n := s.opened.Load(); n < int64(s.count) {
+			missing = errors.Join(missing, fmt.Errorf("%s at %s: %d of %d", s.name, s.address, n, s.count))
 		}
 	}
 	return missing
@@ -175,6 +175,6 @@ func (f *Flood) Begun() (missing error) {
 
 // Stop ends the flood.
 func (f *Flood) Stop() {
-	f.end()
+	f.cancel()
 	f.wait.Wait()
 }

@@ -14,17 +14,17 @@ import (
 //
 // Methods without a result store their error for Err.
 type Links struct {
-	wires wires
+	driver linkDriver
 
-	mu      sync.Mutex // guards the next fields
-	rules   [][]rule   // rules by sender and receiver
-	traffic [][]Traffic
-	free    [][]time.Time // times at which a narrow link has sent all its data
-	failed  error
+	mu        sync.Mutex   // guards the next fields
+	rules     [][]linkRule // rules by sender and receiver
+	traffic   [][]Traffic
+	busyUntil [][]time.Time // times at which a narrow link has sent all its data
+	failed    error
 }
 
-// rule describes the faults of a link in one direction. The zero rule has no faults.
-type rule struct {
+// linkRule describes the faults of a link in one direction. The zero rule has no faults.
+type linkRule struct {
 	cut           bool
 	refused       bool          // connections fail at once, and both sides learn it
 	delay, jitter time.Duration // additional delay of each part, and its variation
@@ -32,8 +32,8 @@ type rule struct {
 	rate          int           // bytes per second; 0 means no limit
 }
 
-// slows reports whether the link needs a delay, a loss or a limit.
-func (r rule) slows() bool { return r.delay > 0 || r.loss > 0 || r.rate > 0 }
+// isShaped reports whether the link needs a delay, a loss or a limit.
+func (r linkRule) isShaped() bool { return r.delay > 0 || r.loss > 0 || r.rate > 0 }
 
 // Traffic counts the effects of a link's rules since the start. It counts packets, or the parts
 // that a proxy reads from a stream.
@@ -45,10 +45,10 @@ type Traffic struct {
 	Waited  time.Duration // total delay
 }
 
-// wires apply the rules.
-type wires interface {
+// linkDriver apply the rules.
+type linkDriver interface {
 	// apply is called after every change of the rules, one call at a time.
-	apply(rules [][]rule) error
+	apply(rules [][]linkRule) error
 	// stopped returns the number of parts from one peer to another that a cut has stopped.
 	stopped(from, to int) (int, error)
 	close()
@@ -57,32 +57,34 @@ type wires interface {
 func newLinks(peers int) *Links {
 	l := &Links{}
 	for range peers {
-		l.rules = append(l.rules, make([]rule, peers))
+		l.rules = append(l.rules, make([]linkRule, peers))
 		l.traffic = append(l.traffic, make([]Traffic, peers))
-		l.free = append(l.free, make([]time.Time, peers))
+		l.busyUntil = append(l.busyUntil, make([]time.Time, peers))
 	}
 	return l
 }
 
 // Cut stops all data from one peer to another.
-func (l *Links) Cut(from, to int) { l.link(from, to, func(r *rule) { r.cut = true }) }
+func (l *Links) Cut(from, to int) { l.updateRule(from, to, func(r *linkRule) { r.cut = true }) }
 
 // Refuse ends the connections from one peer to another, and makes new ones fail at once. Unlike
 // with a cut, both sides notice it. Only the proxy supports this.
-func (l *Links) Refuse(from, to int) { l.link(from, to, func(r *rule) { r.refused = true }) }
+func (l *Links) Refuse(from, to int) { l.updateRule(from, to, func(r *linkRule) { r.refused = true }) }
 
-// Slow delays all data from one peer to another by delay, plus or minus jitter, and keeps its
+// Delay delays all data from one peer to another by delay, plus or minus jitter, and keeps its
 // order.
-func (l *Links) Slow(from, to int, delay, jitter time.Duration) {
-	l.link(from, to, func(r *rule) { r.delay, r.jitter = delay, jitter })
+func (l *Links) Delay(from, to int, delay, jitter time.Duration) {
+	l.updateRule(from, to, func(r *linkRule) { r.delay, r.jitter = delay, jitter })
 }
 
-// Lose drops this percentage of the packets from one peer to another.
-func (l *Links) Lose(from, to, percent int) { l.link(from, to, func(r *rule) { r.loss = percent }) }
+// DropPackets drops this percentage of the packets from one peer to another.
+func (l *Links) DropPackets(from, to, percent int) {
+	l.updateRule(from, to, func(r *linkRule) { r.loss = percent })
+}
 
-// Narrow limits the data from one peer to another, in bytes per second.
-func (l *Links) Narrow(from, to, bytesPerSecond int) {
-	l.link(from, to, func(r *rule) { r.rate = bytesPerSecond })
+// LimitBandwidth limits the data from one peer to another, in bytes per second.
+func (l *Links) LimitBandwidth(from, to, bytesPerSecond int) {
+	l.updateRule(from, to, func(r *linkRule) { r.rate = bytesPerSecond })
 }
 
 // Partition allows connections only within each group. A peer in no group is isolated.
@@ -93,11 +95,11 @@ func (l *Links) Partition(groups ...[]int) {
 			of[i] = g + 1
 		}
 	}
-	l.set(func(f, t int, r *rule) { r.cut = of[f] != of[t] || of[f] == 0 })
+	l.updateRules(func(f, t int, r *linkRule) { r.cut = of[f] != of[t] || of[f] == 0 })
 }
 
 // Heal removes all rules.
-func (l *Links) Heal() { l.set(func(_, _ int, r *rule) { *r = rule{} }) }
+func (l *Links) Heal() { l.updateRules(func(_, _ int, r *linkRule) { *r = linkRule{} }) }
 
 // Err returns an error if any rule could not be applied since the start.
 func (l *Links) Err() error {
@@ -108,7 +110,7 @@ func (l *Links) Err() error {
 
 // Traffic returns the effects of the rules from one peer to another.
 func (l *Links) Traffic(from, to int) (Traffic, error) {
-	stopped, err := l.wires.stopped(from, to)
+	stopped, err := l.driver.stopped(from, to)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	t := l.traffic[from][to]
@@ -116,15 +118,15 @@ func (l *Links) Traffic(from, to int) (Traffic, error) {
 	return t, err
 }
 
-func (l *Links) link(from, to int, change func(*rule)) {
-	l.set(func(f, t int, r *rule) {
+func (l *Links) updateRule(from, to int, change func(*linkRule)) {
+	l.updateRules(func(f, t int, r *linkRule) {
 		if f == from && t == to {
 			change(r)
 		}
 	})
 }
 
-func (l *Links) set(change func(from, to int, r *rule)) {
+func (l *Links) updateRules(change func(from, to int, r *linkRule)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for f := range l.rules {
@@ -134,16 +136,16 @@ func (l *Links) set(change func(from, to int, r *rule)) {
 			}
 		}
 	}
-	l.failed = errors.Join(l.failed, l.wires.apply(l.rules))
+	l.failed = errors.Join(l.failed, l.driver.apply(l.rules))
 }
 
-// send returns the time at which n bytes arrive, or that they are lost.
-func (l *Links) send(from, to, n int) (due time.Time, lost bool) {
+// scheduleDelivery returns the time at which n bytes arrive, or that they are lost.
+func (l *Links) scheduleDelivery(from, to, n int) (due time.Time, lost bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	r, t := l.rules[from][to], &l.traffic[from][to]
 	now := time.Now()
-	if !r.slows() {
+	if !r.isShaped() {
 		return now, false
 	}
 	if rand.IntN(100) < r.loss {
@@ -152,11 +154,11 @@ func (l *Links) send(from, to, n int) (due time.Time, lost bool) {
 	}
 	due = now
 	if r.rate > 0 {
-		if free := l.free[from][to]; free.After(now) {
+		if free := l.busyUntil[from][to]; free.After(now) {
 			due = free
 		}
 		due = due.Add(time.Duration(n) * time.Second / time.Duration(r.rate))
-		l.free[from][to] = due
+		l.busyUntil[from][to] = due
 	}
 	if r.delay > 0 {
 		due = due.Add(r.delay - r.jitter + rand.N(2*r.jitter+1))

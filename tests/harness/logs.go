@@ -20,13 +20,13 @@ import (
 // ErrLogsDiffer means that the Raft logs of two peers contradict each other.
 var ErrLogsDiffer = errors.New("the Raft logs of two peers differ")
 
-// entryOf identifies an entry. Two logs must agree about it.
-type entryOf struct {
+// entryDigest identifies an entry. Two logs must agree about it.
+type entryDigest struct {
 	term uint64
 	sum  [sha256.Size]byte // hash of kind, data and checksum
 }
 
-// SameLogs compares the Raft logs in the data directories of stopped peers, each with each. It
+// CompareLogs compares the Raft logs in the data directories of stopped peers, each with each. It
 // returns ErrLogsDiffer if they violate one of Raft's guarantees:
 //
 //   - Entries with the same index and term are equal.
@@ -36,8 +36,8 @@ type entryOf struct {
 //
 // Compacted entries and missing logs are not compared. Another error means that a log is damaged
 // and cannot be read, or that there are fewer than two.
-func SameLogs(applied uint64, dirs ...string) error {
-	logs := map[string]map[uint64]entryOf{}
+func CompareLogs(applied uint64, dirs ...string) error {
+	logs := map[string]map[uint64]entryDigest{}
 	for _, dir := range dirs {
 		file := filepath.Join(dir, "raft", "log.db")
 		if _, err := os.Stat(file); errors.Is(err, os.ErrNotExist) {
@@ -48,7 +48,7 @@ func SameLogs(applied uint64, dirs ...string) error {
 			return fmt.Errorf("%s: %w", file, err)
 		}
 		for other, theirs := range logs {
-			if err := contradiction(entries, theirs, applied); err != nil {
+			if err := findLogConflict(entries, theirs, applied); err != nil {
 				return fmt.Errorf("%w: %s and %s: %w", ErrLogsDiffer, filepath.Base(other), filepath.Base(dir), err)
 			}
 		}
@@ -60,7 +60,7 @@ func SameLogs(applied uint64, dirs ...string) error {
 	return nil
 }
 
-func contradiction(a, b map[uint64]entryOf, applied uint64) error {
+func findLogConflict(a, b map[uint64]entryDigest, applied uint64) error {
 	matching := uint64(0) // last index at which both logs have the same term
 	for i, e := range a {
 		if o, ok := b[i]; ok && o.term == e.term {
@@ -85,7 +85,7 @@ func contradiction(a, b map[uint64]entryOf, applied uint64) error {
 // readLog reads a copy of a log. bbolt maps its file into memory. If this process serves the file
 // through faultfs, reading that memory could wait for the process itself forever. With a damaged
 // file, bbolt may panic.
-func readLog(file string) (entries map[uint64]entryOf, err error) {
+func readLog(file string) (entries map[uint64]entryDigest, err error) {
 	scratch, err := os.MkdirTemp("", "log")
 	if err != nil {
 		return nil, err
@@ -119,7 +119,7 @@ func readLog(file string) (entries map[uint64]entryOf, err error) {
 	if err != nil {
 		return nil, err
 	}
-	entries = map[uint64]entryOf{}
+	entries = map[uint64]entryDigest{}
 	for i := first; i <= last; i++ {
 		var l raft.Log
 		err := store.GetLog(i, &l)
@@ -130,13 +130,13 @@ func readLog(file string) (entries map[uint64]entryOf, err error) {
 			return nil, err
 		}
 		head := binary.BigEndian.AppendUint64([]byte{byte(l.Type)}, uint64(len(l.Data)))
-		entries[i] = entryOf{l.Term, sha256.Sum256(append(append(head, l.Data...), l.Extensions...))}
+		entries[i] = entryDigest{l.Term, sha256.Sum256(append(append(head, l.Data...), l.Extensions...))}
 	}
 	return entries, nil
 }
 
-// SameLogs kills all peers and compares their logs. See the function SameLogs.
-func (c *Cluster) SameLogs(applied uint64) (failed error) {
+// CompareLogs kills all peers and compares their logs. See the function CompareLogs.
+func (c *Cluster) CompareLogs(applied uint64) (failed error) {
 	var dirs []string
 	for i, p := range c.peers {
 		p.Thaw()
@@ -148,5 +148,5 @@ func (c *Cluster) SameLogs(applied uint64) (failed error) {
 	if failed != nil {
 		return failed
 	}
-	return SameLogs(applied, dirs...)
+	return CompareLogs(applied, dirs...)
 }

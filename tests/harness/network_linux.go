@@ -24,27 +24,27 @@ import (
 // The namespaces have no names. The thread that starts a process holds its namespace, which ends
 // with this thread. So nothing remains, however this process ends.
 type network struct {
-	prefix string             // common prefix of all addresses, for example 198.18.7.
-	hub    *process.Spawner   // starts processes in the namespace of the bridge
-	nodes  []*process.Spawner // one for each node, each in a separate namespace
-	detour *detour
-	cut    string // rules of nft in force
-	slow   string // rules of tc in force
+	prefix        string             // common prefix of all addresses, for example 198.18.7.
+	bridgeSpawner *process.Spawner   // starts processes in the namespace of the bridge
+	nodes         []*process.Spawner // one for each node, each in a separate namespace
+	delayer       *packetDelayer
+	nftRules      string // rules of nft in force
+	tcRules       string // rules of tc in force
 }
 
 // The addresses are in the range for benchmarks (RFC 2544), which is never routed. Each network
 // uses 256 of them. The last one belongs to this process. Each node has one address for clients and
 // one for the other peers. The latter may change.
 const (
-	networks    = 512
+	maxNetworks = 512
 	hostAddress = 254
 	firstLink   = 100
-	mostNodes   = 14
+	maxNodes    = 14
 )
 
 func newNetwork(links *Links, nodes int) (_ *network, err error) {
-	if nodes > mostNodes {
-		return nil, fmt.Errorf("%d processes; a network has %d", nodes, mostNodes)
+	if nodes > maxNodes {
+		return nil, fmt.Errorf("%d processes; a network has %d", nodes, maxNodes)
 	}
 	n := &network{}
 	defer func() {
@@ -52,10 +52,10 @@ func newNetwork(links *Links, nodes int) (_ *network, err error) {
 			n.close()
 		}
 	}()
-	if n.hub, err = newNamespace(); err != nil {
+	if n.bridgeSpawner, err = newNamespace(); err != nil {
 		return nil, err
 	}
-	if n.detour, err = openDetour(n.hub, links); err != nil {
+	if n.delayer, err = openPacketDelayer(n.bridgeSpawner, links); err != nil {
 		return nil, err
 	}
 	setup := []string{"link add hub type bridge mcast_snooping 0", "link set hub up",
@@ -75,43 +75,43 @@ func newNetwork(links *Links, nodes int) (_ *network, err error) {
 		}
 		setup = append(setup, fmt.Sprintf("link add port%d type veth peer name eth0 address %s netns %s", i, mac(i), thread), fmt.Sprintf("link set port%d master hub up", i))
 	}
-	if err := feed(n.hub, strings.Join(setup, "\n"), "ip", "-batch", "-"); err != nil {
+	if err := runWithInput(n.bridgeSpawner, strings.Join(setup, "\n"), "ip", "-batch", "-"); err != nil {
 		return nil, err
 	}
 	if err := n.joinHost(); err != nil {
 		return nil, err
 	}
 	for i := range nodes {
-		if err := feed(n.nodes[i], fmt.Sprintf("link set lo up\naddress add %s/24 dev eth0\nlink set eth0 up", n.address(i)), "ip", "-batch", "-"); err != nil {
+		if err := runWithInput(n.nodes[i], fmt.Sprintf("link set lo up\naddress add %s/24 dev eth0\nlink set eth0 up", n.address(i)), "ip", "-batch", "-"); err != nil {
 			return nil, err
 		}
-		if err := n.setLink(i, 0); err != nil {
+		if err := n.setLinkAddress(i, 0); err != nil {
 			return nil, err
 		}
-		if err := feed(n.hub, fmt.Sprintf("qdisc add dev port%d ingress", i), "tc", "-batch", "-"); err != nil {
+		if err := runWithInput(n.bridgeSpawner, fmt.Sprintf("qdisc add dev port%d ingress", i), "tc", "-batch", "-"); err != nil {
 			return nil, err
 		}
 	}
 	rules := []string{"table bridge links {", "chain forward { type filter hook forward priority 0; policy accept; }"}
 	for f := range nodes {
 		for t := range nodes {
-			rules = append(rules, fmt.Sprintf("counter %s { }", counter(f, t)))
+			rules = append(rules, fmt.Sprintf("counter %s { }", nftCounterName(f, t)))
 		}
 	}
-	return n, feed(n.hub, strings.Join(append(rules, "}"), "\n"), "nft", "-f", "-")
+	return n, runWithInput(n.bridgeSpawner, strings.Join(append(rules, "}"), "\n"), "nft", "-f", "-")
 }
 
 // joinHost connects this process to the bridge. The name of the host's interface reserves the
 // addresses, because the kernel allows each name only once.
 func (n *network) joinHost() error {
 	var err error
-	for i := range networks {
-		number := (os.Getpid() + i) % networks
+	for i := range maxNetworks {
+		number := (os.Getpid() + i) % maxNetworks
 		name := fmt.Sprintf("spike%d", number)
-		err = feed(n.hub, fmt.Sprintf("link add host type veth peer name %s netns /proc/%d/ns/net\nlink set host master hub up", name, os.Getpid()), "ip", "-batch", "-")
+		err = runWithInput(n.bridgeSpawner, fmt.Sprintf("link add host type veth peer name %s netns /proc/%d/ns/net\nlink set host master hub up", name, os.Getpid()), "ip", "-batch", "-")
 		if err == nil {
 			n.prefix = fmt.Sprintf("198.%d.%d.", 18+number/256, number%256)
-			return feed(nil, fmt.Sprintf("address add %s/24 dev %s\nlink set %s up", n.host(), name, name), "ip", "-batch", "-")
+			return runWithInput(nil, fmt.Sprintf("address add %s/24 dev %s\nlink set %s up", n.host(), name, name), "ip", "-batch", "-")
 		}
 		if !strings.Contains(err.Error(), "File exists") {
 			return err
@@ -126,21 +126,21 @@ func (n *network) address(node int) string { return fmt.Sprintf("%s%d", n.prefix
 // host returns the address of this process for the nodes.
 func (n *network) host() string { return fmt.Sprintf("%s%d", n.prefix, hostAddress) }
 
-// link returns the address of a node for the other nodes. place counts its moves.
-func (n *network) link(node, place int) string {
-	return fmt.Sprintf("%s%d", n.prefix, firstLink+place%10*mostNodes+node)
+// linkAddress returns the address of a node for the other nodes. place counts its moves.
+func (n *network) linkAddress(node, place int) string {
+	return fmt.Sprintf("%s%d", n.prefix, firstLink+place%10*maxNodes+node)
 }
 
-// setLink gives a node its new address, and removes the previous one.
-func (n *network) setLink(node, place int) error {
-	setup := fmt.Sprintf("address add %s/24 dev eth0", n.link(node, place))
+// setLinkAddress gives a node its new address, and removes the previous one.
+func (n *network) setLinkAddress(node, place int) error {
+	setup := fmt.Sprintf("address add %s/24 dev eth0", n.linkAddress(node, place))
 	if place > 0 {
-		setup += fmt.Sprintf("\naddress delete %s/24 dev eth0", n.link(node, place-1))
+		setup += fmt.Sprintf("\naddress delete %s/24 dev eth0", n.linkAddress(node, place-1))
 	}
-	return feed(n.nodes[node], setup, "ip", "-batch", "-")
+	return runWithInput(n.nodes[node], setup, "ip", "-batch", "-")
 }
 
-func (n *network) apply(rules [][]rule) error {
+func (n *network) apply(rules [][]linkRule) error {
 	cut, slow := []string{"flush chain bridge links forward"}, []string{}
 	for f := range rules {
 		slow = append(slow, fmt.Sprintf("filter delete dev port%d ingress", f))
@@ -149,24 +149,24 @@ func (n *network) apply(rules [][]rule) error {
 				return errors.New("a network of namespaces refuses no connections")
 			}
 			if r.cut {
-				cut = append(cut, fmt.Sprintf("add rule bridge links forward ether saddr %s ether daddr %s ether type ip counter name %s drop", mac(f), mac(t), counter(f, t)))
+				cut = append(cut, fmt.Sprintf("add rule bridge links forward ether saddr %s ether daddr %s ether type ip counter name %s drop", mac(f), mac(t), nftCounterName(f, t)))
 			}
-			if r.slows() {
+			if r.isShaped() {
 				slow = append(slow, fmt.Sprintf("filter add dev port%d ingress protocol ip u32 match ether dst %s action mirred egress redirect dev detour", f, mac(t)))
 			}
 		}
 	}
-	return errors.Join(n.change(&n.cut, cut, "nft", "-f", "-"), n.change(&n.slow, slow, "tc", "-batch", "-"))
+	return errors.Join(n.applyIfChanged(&n.nftRules, cut, "nft", "-f", "-"), n.applyIfChanged(&n.tcRules, slow, "tc", "-batch", "-"))
 }
 
-// change passes lines to a command if they differ from the previous ones.
-func (n *network) change(was *string, lines []string, command ...string) error {
+// applyIfChanged passes lines to a command if they differ from the previous ones.
+func (n *network) applyIfChanged(was *string, lines []string, command ...string) error {
 	now := strings.Join(lines, "\n")
 	if now == *was {
 		return nil
 	}
 	*was = now
-	return feed(n.hub, now, command...)
+	return runWithInput(n.bridgeSpawner, now, command...)
 }
 
 func (n *network) stopped(from, to int) (int, error) {
@@ -177,7 +177,7 @@ func (n *network) stopped(from, to int) (int, error) {
 			} `json:"counter"`
 		} `json:"nftables"`
 	}
-	out, err := run(n.hub, "", "nft", "-j", "list", "counter", "bridge", "links", counter(from, to))
+	out, err := run(n.bridgeSpawner, "", "nft", "-j", "list", "counter", "bridge", "links", nftCounterName(from, to))
 	if err != nil {
 		return 0, err
 	}
@@ -193,10 +193,10 @@ func (n *network) stopped(from, to int) (int, error) {
 
 // close ends the threads. This also ends the namespaces and everything in them.
 func (n *network) close() {
-	if n.detour != nil {
-		n.detour.close()
+	if n.delayer != nil {
+		n.delayer.close()
 	}
-	for _, s := range append(n.nodes, n.hub) {
+	for _, s := range append(n.nodes, n.bridgeSpawner) {
 		if s != nil {
 			s.Close()
 		}
@@ -205,7 +205,7 @@ func (n *network) close() {
 
 func mac(node int) string { return fmt.Sprintf("02:00:00:00:00:%02x", node) }
 
-func counter(from, to int) string { return fmt.Sprintf("cut_%d_%d", from, to) }
+func nftCounterName(from, to int) string { return fmt.Sprintf("cut_%d_%d", from, to) }
 
 // newNamespace creates a network namespace and returns the Spawner that starts processes in it. The
 // main thread stays in its namespace, because /proc shows it for the whole process.
@@ -229,7 +229,7 @@ func newNamespace() (*process.Spawner, error) {
 	return s, nil
 }
 
-func feed(s *process.Spawner, input string, command ...string) error {
+func runWithInput(s *process.Spawner, input string, command ...string) error {
 	_, err := run(s, input, command...)
 	return err
 }

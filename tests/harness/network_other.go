@@ -10,7 +10,7 @@ import (
 
 // network is not available on this system.
 type network struct {
-	wires
+	linkDriver
 	nodes []*process.Spawner
 }
 

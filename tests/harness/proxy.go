@@ -74,7 +74,7 @@ func (p *proxy) listen(i int) error {
 			if err != nil {
 				return
 			}
-			p.wg.Go(func() { p.carry(conn, i) })
+			p.wg.Go(func() { p.forwardConn(conn, i) })
 		}
 	})
 	return nil
@@ -92,7 +92,7 @@ func (p *proxy) readdress(i int, backend string) (string, error) {
 	return p.listeners[i].Addr().String(), err
 }
 
-func (p *proxy) apply(rules [][]rule) error {
+func (p *proxy) apply(rules [][]linkRule) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for f := range rules {
@@ -116,9 +116,9 @@ func (p *proxy) stopped(from, to int) (int, error) {
 	return p.held[from][to], nil
 }
 
-// pass waits until due, and then until the link is not cut. It returns false after the proxy was
+// awaitDelivery waits until due, and then until the link is not cut. It returns false after the proxy was
 // closed.
-func (p *proxy) pass(from, to int, due time.Time) bool {
+func (p *proxy) awaitDelivery(from, to int, due time.Time) bool {
 	counted := false
 	for {
 		p.mu.Lock()
@@ -143,24 +143,24 @@ func (p *proxy) pass(from, to int, due time.Time) bool {
 	}
 }
 
-// carry connects a connection for peer to with that peer.
-func (p *proxy) carry(conn net.Conn, to int) {
-	if !p.hold(conn) {
+// forwardConn connects a connection for peer to with that peer.
+func (p *proxy) forwardConn(conn net.Conn, to int) {
+	if !p.trackConn(conn) {
 		return
 	}
-	defer p.drop(conn)
-	from, ok := p.owner(conn)
-	if !ok || !p.join(conn, from, to) || !p.pass(from, to, time.Time{}) {
+	defer p.closeConn(conn)
+	from, ok := p.peerOfConn(conn)
+	if !ok || !p.registerLink(conn, from, to) || !p.awaitDelivery(from, to, time.Time{}) {
 		return
 	}
 	p.mu.Lock()
 	backend := p.backends[to]
 	p.mu.Unlock()
 	back, err := net.DialTimeout("tcp", backend, 5*time.Second)
-	if err != nil || !p.hold(back) {
+	if err != nil || !p.trackConn(back) {
 		return
 	}
-	defer p.drop(back)
+	defer p.closeConn(back)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -170,22 +170,22 @@ func (p *proxy) carry(conn net.Conn, to int) {
 	<-done
 }
 
-// part is the data of one read from a stream.
-type part struct {
+// chunk is the data of one read from a stream.
+type chunk struct {
 	bytes []byte
 	due   time.Time
 }
 
 // copy copies data in one direction. When it ends, the connection ends too.
 func (p *proxy) copy(dst, src net.Conn, from, to int) {
-	under := make(chan part, 4) // about the capacity of a socket
+	under := make(chan chunk, 4) // about the capacity of a socket
 	go func() {
 		defer close(under)
 		buf := make([]byte, 64<<10)
 		for {
 			n, err := src.Read(buf)
 			if n > 0 {
-				under <- part{append([]byte(nil), buf[:n]...), p.arrival(from, to, n)}
+				under <- chunk{append([]byte(nil), buf[:n]...), p.arrivalTime(from, to, n)}
 			}
 			if err != nil {
 				return
@@ -199,22 +199,22 @@ func (p *proxy) copy(dst, src net.Conn, from, to int) {
 		}
 	}()
 	for b := range under {
-		if !p.pass(from, to, b.due) {
+		if !p.awaitDelivery(from, to, b.due) {
 			return
 		}
 		if _, err := dst.Write(b.bytes); err != nil {
 			return
 		}
 	}
-	p.pass(from, to, time.Time{}) // the end of a connection must not overtake its data
+	p.awaitDelivery(from, to, time.Time{}) // the end of a connection must not overtake its data
 }
 
-// arrival returns the time at which n bytes arrive if they are sent now. Lost bytes are sent again,
+// arrivalTime returns the time at which n bytes arrive if they are sent now. Lost bytes are sent again,
 // after a pause that doubles.
-func (p *proxy) arrival(from, to, n int) time.Time {
+func (p *proxy) arrivalTime(from, to, n int) time.Time {
 	var pause time.Duration
 	for again := 200 * time.Millisecond; ; again = min(2*again, 2*time.Second) {
-		due, lost := p.links.send(from, to, n)
+		due, lost := p.links.scheduleDelivery(from, to, n)
 		if !lost {
 			return due.Add(pause)
 		}
@@ -222,15 +222,15 @@ func (p *proxy) arrival(from, to, n int) time.Time {
 	}
 }
 
-// join records the two ends of a connection. It returns false if such connections are refused.
-func (p *proxy) join(conn net.Conn, from, to int) bool {
+// registerLink records the two ends of a connection. It returns false if such connections are refused.
+func (p *proxy) registerLink(conn net.Conn, from, to int) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.joined[conn] = [2]int{from, to}
 	return !p.refused[from][to]
 }
 
-func (p *proxy) hold(conn net.Conn) bool {
+func (p *proxy) trackConn(conn net.Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
@@ -241,7 +241,7 @@ func (p *proxy) hold(conn net.Conn) bool {
 	return true
 }
 
-func (p *proxy) drop(conn net.Conn) {
+func (p *proxy) closeConn(conn net.Conn) {
 	conn.Close()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -264,8 +264,8 @@ func (p *proxy) close() {
 	p.wg.Wait()
 }
 
-// owner returns the peer at the other end of conn, or false if that end is closed.
-func (p *proxy) owner(conn net.Conn) (peer int, ok bool) {
+// peerOfConn returns the peer at the other end of conn, or false if that end is closed.
+func (p *proxy) peerOfConn(conn net.Conn) (peer int, ok bool) {
 	local, remote := conn.LocalAddr().(*net.TCPAddr), conn.RemoteAddr().(*net.TCPAddr)
 	inode := socketInode(remote, local)
 	if inode == "" {
@@ -292,15 +292,15 @@ func socketInode(local, remote *net.TCPAddr) string {
 		// Fields: sl, local_address, rem_address, st, queues, timers, retransmits, uid, timeout,
 		// inode.
 		f := strings.Fields(line)
-		if len(f) >= 10 && port(f[1]) == local.Port && port(f[2]) == remote.Port {
+		if len(f) >= 10 && parseHexPort(f[1]) == local.Port && parseHexPort(f[2]) == remote.Port {
 			return f[9]
 		}
 	}
 	return ""
 }
 
-// port parses the port of an address in the hexadecimal form of the kernel.
-func port(address string) int {
+// parseHexPort parses the port of an address in the hexadecimal form of the kernel.
+func parseHexPort(address string) int {
 	_, p, _ := strings.Cut(address, ":")
 	n, _ := strconv.ParseUint(p, 16, 16)
 	return int(n)

@@ -10,15 +10,15 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/forged"
 )
 
-// atATime is how many tries of package forged run in parallel. They spend most of their time
+// forgeParallelism is how many tries of package forged run in parallel. They spend most of their time
 // waiting.
-const atATime = 8
+const forgeParallelism = 8
 
 // forge attacks Raft, first with the library's heartbeat handler and then with the product's.
 func forge(ctx context.Context, tries int, resume bool, out string) int {
 	counts, err := forged.Open(filepath.Join(out, "forged.json"), version.Release, resume)
 	if err == nil {
-		err = counts.Run(ctx, tries, atATime)
+		err = counts.Run(ctx, tries, forgeParallelism)
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -21,8 +21,8 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/nemesis"
 )
 
-// perCluster is how many tries one cluster of processes makes before its logs are compared.
-const perCluster = 20
+// triesPerCluster is how many tries one cluster of processes makes before its logs are compared.
+const triesPerCluster = 20
 
 // forgeProcesses plays the scenarios with the real programs. A leader is cut off, and another one
 // is elected. In S1, the clock of the first leader is slow. In U1, its disk hangs, which needs
@@ -36,12 +36,12 @@ func forgeProcesses(ctx context.Context, only forged.Scenario, tries int, resume
 		fmt.Fprintln(os.Stderr, err)
 		return 3
 	}
-	handler := forged.Ours
+	handler := forged.ProductHandler
 	if defect != "" {
 		binaries = filepath.Join(binaries, defect)
 	}
 	if defect == heartbeatFastPath {
-		handler = forged.Stock
+		handler = forged.LibraryHandler
 	}
 	scenarios := []forged.Scenario{forged.Frozen}
 	if os.Geteuid() == 0 {
@@ -58,7 +58,7 @@ func forgeProcesses(ctx context.Context, only forged.Scenario, tries int, resume
 	for _, s := range scenarios {
 		n := counts.Of(s, handler)
 		for n.Tries < tries && ctx.Err() == nil {
-			done, void, violations, err := forgeRound(ctx, s, min(perCluster, tries-n.Tries), binaries, out)
+			done, void, violations, err := forgeRound(ctx, s, min(triesPerCluster, tries-n.Tries), binaries, out)
 			if err != nil {
 				fmt.Fprintln(os.Stderr, err)
 				if failures++; failures > 3 {
@@ -69,12 +69,12 @@ func forgeProcesses(ctx context.Context, only forged.Scenario, tries int, resume
 				var found []string
 				var note error
 				if i < void {
-					note = forged.ErrVoid
+					note = forged.ErrInconclusive
 				}
 				if i == void+done-1 { // only the last try of a round can have found something
 					found = violations
 				}
-				if err := counts.Note(n, found, note); err != nil {
+				if err := counts.Record(n, found, note); err != nil {
 					fmt.Fprintln(os.Stderr, err)
 					return 3
 				}
@@ -100,27 +100,27 @@ func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out
 	if err != nil {
 		return 0, 0, nil, err
 	}
-	o := harness.Options{Dir: dir, Binaries: binaries, Voters: 3, Links: true}
+	o := harness.Options{Dir: dir, Binaries: binaries, Voters: 3, LinkProxies: true}
 	if s == forged.Frozen {
 		nemesis.SlowClock(&o)
 	} else {
-		o.Disks = true
+		o.FaultyDisks = true
 	}
-	started, cancel := context.WithTimeout(ctx, bringUp)
+	started, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	c, err := harness.Start(started, o)
 	defer func() {
 		c.Close()
 		if len(violations) == 0 {
 			os.RemoveAll(dir)
-		} else if err := move(dir, filepath.Join(out, filepath.Base(dir)+".data")); err != nil {
+		} else if err := moveDir(dir, filepath.Join(out, filepath.Base(dir)+".data")); err != nil {
 			fmt.Fprintf(os.Stderr, "what a violation was found in stays in %s: %v\n", dir, err)
 		}
 	}()
 	if err != nil {
 		return 0, 0, nil, err
 	}
-	f := &forge695{Cluster: c, target: &nemesis.Target{Cluster: c, Voters: 3}}
+	f := &forgeCluster{Cluster: c, target: &nemesis.Target{Cluster: c, Voters: 3}}
 	var closers []func()
 	defer func() {
 		for _, end := range closers {
@@ -130,8 +130,8 @@ func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out
 	for _, to := range []struct {
 		client **client.Client
 		peers  []int
-	}{{&f.target.Operator, nil}, {&f.old, []int{0}}, {&f.rest, []int{1, 2}}} {
-		cl, end, err := c.Client(ctx, harness.Superuser, to.peers...)
+	}{{&f.target.Operator, nil}, {&f.oldLeader, []int{0}}, {&f.rest, []int{1, 2}}} {
+		cl, end, err := c.Client(ctx, harness.SuperuserPath, to.peers...)
 		if err != nil {
 			return 0, 0, nil, err
 		}
@@ -139,13 +139,13 @@ func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out
 		closers = append(closers, end)
 	}
 	for i := 0; i < tries && len(violations) == 0 && err == nil; i++ {
-		limit, cancel := context.WithTimeout(ctx, bringUp)
+		limit, cancel := context.WithTimeout(ctx, startTimeout)
 		violations, err = f.try(limit, s, i)
 		cancel()
 		switch {
 		case err == nil:
 			done++
-		case errors.Is(err, forged.ErrVoid):
+		case errors.Is(err, forged.ErrInconclusive):
 			void, err = void+1, nil
 		}
 	}
@@ -153,7 +153,7 @@ func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out
 	if status, err := f.target.Operator.Status(ctx); err == nil {
 		applied = status.Peers[0].AppliedIndex // all peers have applied it: see try
 	}
-	if same := c.SameLogs(applied); errors.Is(same, harness.ErrLogsDiffer) {
+	if same := c.CompareLogs(applied); errors.Is(same, harness.ErrLogsDiffer) {
 		violations = append(violations, same.Error())
 	} else if err == nil {
 		err = same
@@ -161,18 +161,18 @@ func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out
 	return done, void, violations, err
 }
 
-// forge695 is a cluster of processes. It has one client for the peer with the slow clock, and one
+// forgeCluster is a cluster of processes. It has one client for the peer with the slow clock, and one
 // for the other peers.
-type forge695 struct {
+type forgeCluster struct {
 	*harness.Cluster
-	target    *nemesis.Target
-	old, rest *client.Client
+	target          *nemesis.Target
+	oldLeader, rest *client.Client
 
 	mu    sync.Mutex // guards acked
 	acked map[string]string
 }
 
-func (f *forge695) put(ctx context.Context, cl *client.Client, path, value string) {
+func (f *forgeCluster) put(ctx context.Context, cl *client.Client, path, value string) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
 	if _, err := cl.Put(ctx, path, map[string]string{"v": value}, nil); err == nil {
@@ -182,19 +182,19 @@ func (f *forge695) put(ctx context.Context, cl *client.Client, path, value strin
 	}
 }
 
-func (f *forge695) try(ctx context.Context, s forged.Scenario, number int) (violations []string, err error) {
+func (f *forgeCluster) try(ctx context.Context, s forged.Scenario, number int) (violations []string, err error) {
 	f.acked = map[string]string{}
-	if err := f.target.LeadFirst(ctx); err != nil {
+	if err := f.target.MakeFirstPeerLeader(ctx); err != nil {
 		return nil, err
 	}
-	switch err := f.meet(ctx, s, number); {
+	switch err := f.provokeLeaderOverlap(ctx, s, number); {
 	case errors.Is(err, harness.ErrLogsDiffer):
-		return []string{forged.TwoEntries + ": " + err.Error()}, nil
+		return []string{forged.ConflictingEntries + ": " + err.Error()}, nil
 	case err != nil:
 		return nil, err
 	}
 	err = harness.Poll(ctx, func() error {
-		err := f.Whole(ctx, f.target.Operator)
+		err := f.CheckConverged(ctx, f.target.Operator)
 		if errors.Is(err, harness.ErrDiverged) {
 			violations = append(violations, err.Error())
 			return nil
@@ -207,25 +207,25 @@ func (f *forge695) try(ctx context.Context, s forged.Scenario, number int) (viol
 	for path, value := range f.acked {
 		values, _, err := f.target.Operator.Get(ctx, path, 0)
 		if secret.CodeOf(err) == secret.CodeNotFound || err == nil && values["v"] != value {
-			return []string{forged.Lost + ": " + path}, nil
+			return []string{forged.LostWrite + ": " + path}, nil
 		}
 	}
 	return nil, nil
 }
 
-// meet lets the old leader learn of the next one while clients ask it to write. ErrLogsDiffer means
+// provokeLeaderOverlap lets the old leader learn of the next one while clients ask it to write. ErrLogsDiffer means
 // that an entry was forged.
-func (f *forge695) meet(ctx context.Context, s forged.Scenario, number int) error {
+func (f *forgeCluster) provokeLeaderOverlap(ctx context.Context, s forged.Scenario, number int) error {
 	var writes sync.WaitGroup
 	defer writes.Wait()
 	write := func(i int) {
-		writes.Go(func() { f.put(ctx, f.old, fmt.Sprintf("forged/%d/old/%d", number, i), "old") })
+		writes.Go(func() { f.put(ctx, f.oldLeader, fmt.Sprintf("forged/%d/old/%d", number, i), "old") })
 	}
-	f.apart(0)
+	f.isolate(0)
 	defer f.Links.Heal()
 	if s == forged.Stalled {
-		f.Disk(0).Suffer(faultfs.Fault{Stall: true, Under: "raft"})
-		defer f.Disk(0).Suffer(faultfs.Fault{})
+		f.Disk(0).SetFault(faultfs.Fault{Stall: true, Dir: "raft"})
+		defer f.Disk(0).SetFault(faultfs.Fault{})
 		write(-1)
 	}
 	// This waits for the next leader.
@@ -243,8 +243,8 @@ func (f *forge695) meet(ctx context.Context, s forged.Scenario, number int) erro
 	if h, err := f.rest.Health(ctx, 1); err == nil && h.Leader {
 		next = 2
 	}
-	if h, err := f.old.Health(ctx, 0); err != nil || !h.Leader {
-		return fmt.Errorf("%w: %s does not lead at the heal: %v", forged.ErrVoid, harness.PeerName(0), err)
+	if h, err := f.oldLeader.Health(ctx, 0); err != nil || !h.Leader {
+		return fmt.Errorf("%w: %s does not lead at the heal: %v", forged.ErrInconclusive, harness.PeerName(0), err)
 	}
 	type step struct {
 		at time.Duration
@@ -255,7 +255,7 @@ func (f *forge695) meet(ctx context.Context, s forged.Scenario, number int) erro
 	}
 	steps := []step{{0, f.Links.Heal}}
 	if s == forged.Stalled {
-		steps = append(steps, step{after(0, 30), func() { f.Disk(0).Suffer(faultfs.Fault{}) }}, step{after(31, 60), func() { f.apart(next) }})
+		steps = append(steps, step{after(0, 30), func() { f.Disk(0).SetFault(faultfs.Fault{}) }}, step{after(31, 60), func() { f.isolate(next) }})
 	}
 	// The next leader retries entries less and less often, but sends a heartbeat within half a
 	// heartbeat timeout. A proposal is harmless while the old leader writes the next term to its
@@ -275,22 +275,22 @@ func (f *forge695) meet(ctx context.Context, s forged.Scenario, number int) erro
 		}
 	}
 	if s == forged.Frozen { // the next leader overwrites forged entries with its own
-		return f.frozenLogs()
+		return f.compareFrozenLogs()
 	}
 	// The other two peers continue without the next leader.
-	f.put(ctx, f.old, fmt.Sprintf("forged/%d/last", number), "last")
+	f.put(ctx, f.oldLeader, fmt.Sprintf("forged/%d/last", number), "last")
 	return nil
 }
 
-// frozenLogs compares the current logs of the peers. It freezes the peers meanwhile.
-func (f *forge695) frozenLogs() (failed error) {
+// compareFrozenLogs compares the current logs of the peers. It freezes the peers meanwhile.
+func (f *forgeCluster) compareFrozenLogs() (failed error) {
 	var dirs []string
 	for i := range f.Peers() {
 		failed = errors.Join(failed, f.Peer(i).Freeze())
 		dirs = append(dirs, f.DataDir(i))
 	}
 	if failed == nil {
-		failed = harness.SameLogs(0, dirs...)
+		failed = harness.CompareLogs(0, dirs...)
 	}
 	for i := range f.Peers() {
 		failed = errors.Join(failed, f.Peer(i).Thaw())
@@ -298,8 +298,8 @@ func (f *forge695) frozenLogs() (failed error) {
 	return failed
 }
 
-// apart makes one peer and the others refuse each other's connections.
-func (f *forge695) apart(alone int) {
+// isolate makes one peer and the others refuse each other's connections.
+func (f *forgeCluster) isolate(alone int) {
 	for i := range f.Peers() {
 		if i != alone {
 			f.Links.Refuse(alone, i)

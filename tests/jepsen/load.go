@@ -18,10 +18,10 @@ import (
 
 // clients returns a function that makes clients of the cluster. They are closed at the end of the
 // run.
-func (r *run) clients(c *harness.Cluster) workload.Clients {
+func (r *run) clients(c *harness.Cluster) workload.ClientFactory {
 	return func(path string, peer int, with ...func(*client.Config)) (*client.Client, error) {
 		var peers []int
-		if peer != history.Anybody {
+		if peer != history.AnyPeer {
 			peers = []int{peer}
 		}
 		cl, done, err := c.ClientWith(context.Background(), path, with, peers...)
@@ -35,22 +35,22 @@ func (r *run) clients(c *harness.Cluster) workload.Clients {
 	}
 }
 
-// loading is the load that is running.
-type loading struct {
-	workloads []workload.Workload
-	stop      context.CancelFunc
-	wait      sync.WaitGroup
-	finals    []func(context.Context)
+// runningLoad is the load that is running.
+type runningLoad struct {
+	workloads  []workload.Workload
+	stop       context.CancelFunc
+	wait       sync.WaitGroup
+	finalReads []func(context.Context)
 }
 
-func (r *run) load(ctx context.Context) (*loading, error) {
-	l := &loading{}
+func (r *run) startLoad(ctx context.Context) (*runningLoad, error) {
+	l := &runningLoad{}
 	running, stop := context.WithCancel(ctx)
 	l.stop = stop
-	l.wait.Go(func() { r.lag(running) })
+	l.wait.Go(func() { r.runArchiveLagSampler(running) })
 	clients := r.clients(r.target.Cluster)
 	id := 0
-	names := r.cell.Workloads
+	names := r.spec.Workloads
 	if len(names) == 0 {
 		names = r.nemesis.Workloads
 	}
@@ -63,19 +63,19 @@ func (r *run) load(ctx context.Context) (*loading, error) {
 	defer close(ready)
 	for _, w := range l.workloads {
 		if w.Setup != nil {
-			p := &workload.Process{Client: r.target.Operator, Recorder: r.recorder, Workload: w.Name, Peer: history.Anybody}
+			p := &workload.Process{Client: r.target.Operator, Recorder: r.recorder, Workload: w.Name, Peer: history.AnyPeer}
 			if err := harness.Poll(ctx, func() error { return w.Setup(ctx, p) }); err != nil {
 				return nil, fmt.Errorf("%s: %w", w.Name, err)
 			}
 		}
-		for peer := history.Anybody; peer < r.target.Peers(); peer++ {
+		for peer := history.AnyPeer; peer < r.target.Peers(); peer++ {
 			for range w.PerPeer {
 				id++
-				cl, err := clients(harness.Superuser, peer)
+				cl, err := clients(harness.SuperuserPath, peer)
 				if err != nil {
 					return nil, err
 				}
-				p := &workload.Process{ID: id, Peer: peer, Client: cl, Random: rand.New(rand.NewPCG(r.cell.Seed, uint64(id))), Recorder: r.recorder, Workload: w.Name, Attempt: r.cell.Attempt}
+				p := &workload.Process{ID: id, Peer: peer, Client: cl, Random: rand.New(rand.NewPCG(r.spec.Seed, uint64(id))), Recorder: r.recorder, Workload: w.Name, OpTimeout: r.spec.OpTimeout}
 				step, final, err := w.New(p, clients)
 				if err != nil {
 					return nil, err
@@ -86,11 +86,11 @@ func (r *run) load(ctx context.Context) (*loading, error) {
 						step(ctx) // an operation in flight at the end is still finished
 						select {
 						case <-running.Done():
-						case <-time.After(r.cell.Pace):
+						case <-time.After(r.spec.OpInterval):
 						}
 					}
 				})
-				l.finals = append(l.finals, func(ctx context.Context) {
+				l.finalReads = append(l.finalReads, func(ctx context.Context) {
 					p.Final = true
 					final(ctx)
 				})
@@ -100,9 +100,9 @@ func (r *run) load(ctx context.Context) (*loading, error) {
 	return l, nil
 }
 
-// lag records the lag of the archive twice a second. The lag is the age of the oldest change that
+// runArchiveLagSampler records the lag of the archive twice a second. The lag is the age of the oldest change that
 // is not archived, which would be lost with the cluster. lag ends when no peer archives.
-func (r *run) lag(ctx context.Context) {
+func (r *run) runArchiveLagSampler(ctx context.Context) {
 	archives := func(p types.PeerStatus) bool { return p.Archive != nil }
 	for first := true; ctx.Err() == nil; r.pause(ctx, 500*time.Millisecond) {
 		limit, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -119,7 +119,7 @@ func (r *run) lag(ctx context.Context) {
 		for _, p := range s.Peers {
 			if a := p.Archive; a != nil && a.Active {
 				r.mu.Lock()
-				r.lags = append(r.lags, report.Lag{At: r.recorder.Now(), Behind: time.Duration(a.BehindSeconds * float64(time.Second))})
+				r.lags = append(r.lags, report.Lag{At: r.recorder.Now(), Behind: time.Duration(a.LagSeconds * float64(time.Second))})
 				r.mu.Unlock()
 			}
 		}

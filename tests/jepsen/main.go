@@ -36,8 +36,8 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/report"
 )
 
-// smoke lists the nemeses of the short tier.
-var smoke = []string{"partition-leader-learner", "partition-mute-leader", "kill-leader", "kill-all", "freeze-leader", "freeze-asked", "transfer-storm", "keepers-lost", "seal"}
+// smokeNemeses lists the nemeses of the short tier.
+var smokeNemeses = []string{"partition-leader-learner", "partition-mute-leader", "kill-leader", "kill-all", "freeze-leader", "freeze-asked", "transfer-storm", "keepers-lost", "seal"}
 
 func main() { os.Exit(attackAll()) }
 
@@ -59,10 +59,10 @@ func attackAll() int {
 		listRows  = flag.Bool("rows", false, "list the rows, as Markdown")
 	)
 	flag.Uint64Var(&s.seed, "seed", 0, "`SEED` of everything that is drawn; 0 draws one")
-	flag.DurationVar(&s.cell.Length, "length", 20*time.Second, "how long each run is attacked")
-	flag.IntVar(&s.atOnce, "at-once", 1, "how many runs go on side by side")
-	flag.DurationVar(&s.cell.Pace, "pace", 8*time.Millisecond, "pause of each of the clients between two operations")
-	flag.BoolVar(&s.cell.Namespaces, "namespaces", false, "give each process a network of its own, instead of a proxy to the others; needs root, ip, tc and nft")
+	flag.DurationVar(&s.commonSpec.Duration, "length", 20*time.Second, "how long each run is attacked")
+	flag.IntVar(&s.parallelism, "at-once", 1, "how many runs go on side by side")
+	flag.DurationVar(&s.commonSpec.OpInterval, "pace", 8*time.Millisecond, "pause of each of the clients between two operations")
+	flag.BoolVar(&s.commonSpec.Namespaces, "namespaces", false, "give each process a network of its own, instead of a proxy to the others; needs root, ip, tc and nft")
 	flag.StringVar(&s.out, "out", "jepsen-results", "`DIRECTORY` for reports and, of runs that did not pass, data, logs and history")
 	flag.StringVar(&s.binaries, "binaries", "bin", "`DIRECTORY` of nexus and keeper")
 	flag.BoolVar(&s.resume, "resume", false, "go on with what -out has of this build: with its seed, and without the runs that have a verdict")
@@ -83,13 +83,13 @@ func attackAll() int {
 		fmt.Fprintln(os.Stderr, err)
 		return 3
 	}
-	if err := s.draw(); err != nil {
+	if err := s.chooseSeed(); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 3
 	}
-	s.cell.Voters, s.cell.Learners, s.cell.Keepers = 3, 1, 3
+	s.commonSpec.Voters, s.commonSpec.Learners, s.commonSpec.Keepers = 3, 1, 3
 	if *workloads != "" {
-		s.cell.Workloads = strings.Split(*workloads, ",")
+		s.commonSpec.Workloads = strings.Split(*workloads, ",")
 	}
 	switch {
 	case *entries && *procs:
@@ -97,24 +97,24 @@ func attackAll() int {
 	case *entries:
 		return forge(ctx, *tries, s.resume, s.out)
 	case *mustfail:
-		return mustFail(ctx, *defects, s.seed, s.cell, s.binaries, s.out)
+		return mustFail(ctx, *defects, s.seed, s.commonSpec, s.binaries, s.out)
 	}
-	fmt.Printf("build %s, seed %d; %s\n", version.Release, s.seed, s.cell.config())
+	fmt.Printf("build %s, seed %d; %s\n", version.Release, s.seed, s.commonSpec.config())
 	switch {
 	case *nemeses != "":
-		s.each(ctx, strings.Split(*nemeses, ","))
+		s.runNemeses(ctx, strings.Split(*nemeses, ","))
 	case *number != 0:
 		i := slices.IndexFunc(rows, func(r row) bool { return r.number == *number })
 		if i < 0 {
 			fmt.Fprintf(os.Stderr, "there is no row %d; -rows lists them\n", *number)
 			return 3
 		}
-		s.each(ctx, rows[i].nemeses)
-		s.test(ctx, rows[i].tests)
+		s.runNemeses(ctx, rows[i].nemeses)
+		s.runEndToEndTests(ctx, rows[i].tests)
 	case *tier == "smoke":
-		s.each(ctx, smoke)
+		s.runNemeses(ctx, smokeNemeses)
 	case *tier == "full":
-		s.each(ctx, full()) // "make test-all" runs the end-to-end tests of the rows
+		s.runNemeses(ctx, allRowNemeses()) // "make test-all" runs the end-to-end tests of the rows
 	default:
 		s.soak(ctx, *soak)
 	}
@@ -123,24 +123,24 @@ func attackAll() int {
 		fmt.Fprintln(os.Stderr, "interrupted: -resume goes on")
 		return 3
 	}
-	return s.exit()
+	return s.exitCode()
 }
 
 // suite runs cells in order, and several of them in parallel.
 type suite struct {
-	cell          Cell // settings that all cells share
+	commonSpec    RunSpec // settings that all cells share
 	seed          uint64
 	binaries, out string
 	resume        bool
-	atOnce        int // number of cells that run in parallel
+	parallelism   int // number of cells that run in parallel
 
 	mu     sync.Mutex // guards the fields below
 	runs   []*report.Run
 	failed int // number of runs that the suite could not make
 }
 
-// draw chooses the seed. With resume, it takes the seed of the earlier runs.
-func (s *suite) draw() error {
+// chooseSeed chooses the seed. With resume, it takes the seed of the earlier runs.
+func (s *suite) chooseSeed() error {
 	file := filepath.Join(s.out, "seed")
 	if raw, err := os.ReadFile(file); s.seed == 0 && s.resume && err == nil {
 		if s.seed, err = strconv.ParseUint(strings.TrimSpace(string(raw)), 10, 64); err != nil {
@@ -153,8 +153,8 @@ func (s *suite) draw() error {
 	return os.WriteFile(file, fmt.Appendln(nil, s.seed), 0o644)
 }
 
-// exit returns the exit code.
-func (s *suite) exit() int {
+// exitCode returns the exit code.
+func (s *suite) exitCode() int {
 	has := func(v report.Verdict) bool {
 		return slices.ContainsFunc(s.runs, func(r *report.Run) bool { return r.Verdict == v })
 	}
@@ -169,13 +169,13 @@ func (s *suite) exit() int {
 	return 0
 }
 
-// each attacks with each nemesis. Those that need the machine alone come last, so that none of them
+// runNemeses attacks with each nemesis. Those that need the machine alone come last, so that none of them
 // waits for a long run of another.
-func (s *suite) each(ctx context.Context, names []string) {
+func (s *suite) runNemeses(ctx context.Context, names []string) {
 	var wait sync.WaitGroup
-	places := make(chan struct{}, s.atOnce)
+	places := make(chan struct{}, s.parallelism)
 	for i, name := range names {
-		if isAlone(name) {
+		if needsExclusiveMachine(name) {
 			continue
 		}
 		places <- struct{}{}
@@ -189,23 +189,23 @@ func (s *suite) each(ctx context.Context, names []string) {
 	}
 	wait.Wait()
 	for i, name := range names {
-		if isAlone(name) && ctx.Err() == nil {
+		if needsExclusiveMachine(name) && ctx.Err() == nil {
 			s.run(ctx, name, s.seed+uint64(i))
 		}
 	}
 }
 
-// isAlone reports whether no other run may share the machine with this nemesis.
-func isAlone(name string) bool {
+// needsExclusiveMachine reports whether no other run may share the machine with this nemesis.
+func needsExclusiveMachine(name string) bool {
 	n, err := nemesis.Find(name, false)
-	return err == nil && n.Alone
+	return err == nil && n.Exclusive
 }
 
-// test runs end-to-end tests. Each of them is a run of its own.
-func (s *suite) test(ctx context.Context, list []string) {
+// runEndToEndTests runs end-to-end tests. Each of them is a run of its own.
+func (s *suite) runEndToEndTests(ctx context.Context, list []string) {
 	for _, line := range list {
 		pkg, name, _ := strings.Cut(line, " ")
-		r := s.earlier(name, "")
+		r := s.previousReport(name, "")
 		if r == nil {
 			r = &report.Run{Name: name, Nemesis: name, Build: version.Release, When: time.Now().UTC()}
 			out, err := exec.CommandContext(ctx, "go", "-C", "tests", "test", "-v", "-count", "1", "-timeout", "10m", "-run", "^"+name+"$", path.Join("github.com/spike-ha/spike-ha", pkg)).CombinedOutput()
@@ -235,13 +235,13 @@ func (s *suite) test(ctx context.Context, list []string) {
 func (s *suite) soak(ctx context.Context, long time.Duration) {
 	var all []string
 	for _, n := range nemesis.All() {
-		if n.Name != "none" && !(n.Privileged && os.Geteuid() != 0) {
+		if n.Name != "none" && !(n.NeedsRoot && os.Geteuid() != 0) {
 			all = append(all, n.Name)
 		}
 	}
 	draw := rand.New(rand.NewPCG(s.seed, 7))
 	var done time.Duration
-	s.cell.Drawn = true
+	s.commonSpec.RandomPair = true
 	for i := uint64(0); done < long && ctx.Err() == nil && s.failed < 5; i++ {
 		r := s.run(ctx, all[draw.IntN(len(all))]+"+"+all[draw.IntN(len(all))], s.seed+i)
 		if r != nil {
@@ -254,9 +254,9 @@ func (s *suite) soak(ctx context.Context, long time.Duration) {
 // run runs a cell, or returns the report of an earlier run. It returns nil when the cell could not
 // be run.
 func (s *suite) run(ctx context.Context, name string, seed uint64) *report.Run {
-	cell := s.cell
+	cell := s.commonSpec
 	cell.Nemesis, cell.Seed = name, seed
-	if r := s.earlier(cell.Name(), cell.config()); r != nil {
+	if r := s.previousReport(cell.Name(), cell.config()); r != nil {
 		s.add(r)
 		return r
 	}
@@ -285,9 +285,9 @@ func (s *suite) add(r *report.Run) {
 	s.runs = append(s.runs, r)
 }
 
-// earlier returns the report of the same run of this build, if the suite resumes and that run has a
+// previousReport returns the report of the same run of this build, if the suite resumes and that run has a
 // verdict. It also returns a violation, because a violation must be investigated, not repeated.
-func (s *suite) earlier(name, config string) *report.Run {
+func (s *suite) previousReport(name, config string) *report.Run {
 	var r report.Run
 	b, err := os.ReadFile(filepath.Join(s.out, name+".json"))
 	if !s.resume || err != nil || json.Unmarshal(b, &r) != nil || r.Build != version.Release || r.Config != config || r.Verdict == report.Invalid {

@@ -9,11 +9,11 @@ import (
 // row is one kind of failure that such a cluster must survive, with the attacks that test it.
 // Reports and documents refer to rows by their numbers.
 type row struct {
-	number  int
-	what    string
-	nemeses []string // nemeses, each with all workloads that are possible under it
-	tests   []string // end-to-end tests with the real programs: PACKAGE TestName
-	without string   // reason why no attack tests the row
+	number         int
+	what           string
+	nemeses        []string // nemeses, each with all workloads that are possible under it
+	tests          []string // end-to-end tests with the real programs: PACKAGE TestName
+	untestedReason string   // reason why no attack tests the row
 }
 
 // rows lists all rows.
@@ -48,12 +48,12 @@ var rows = []row{
 	{number: 26, what: "a restore into the running cluster, killed at each step, and under load", nemeses: []string{"restore-live", "restore-live-kill"}, tests: []string{"./tests/e2e TestLongCrashesInRestoreLive"}},
 	{number: 27, what: "the majority is lost, one peer goes on alone, and the lost ones come back", tests: []string{"./tests/e2e TestLongMembership"}},
 	{number: 28, what: "a store that fails, also after it succeeded, two clusters in one place, leaders that were replaced; nobody gets through to it, it hangs, is late, or lies", nemeses: []string{"store-down", "store-slow", "store-fails", "store-fails+kill-leader", "store-lies"}, tests: []string{"./tests/e2e TestLongLossWithFailingStore"}},
-	{number: 29, what: "federation of several stores", without: "there is no federation in this product"},
+	{number: 29, what: "federation of several stores", untestedReason: "there is no federation in this product"},
 	{number: 30, what: "identities expire, and their authority is replaced; none is to be had for longer than one lives", nemeses: []string{"svid-short", "identity-down"}, tests: []string{"./tests/e2e TestSlowRotationOfIdentities"}},
 	{number: 31, what: "no room for the audit log, or a slow disk under it", nemeses: []string{"audit-full", "audit-slow"}},
 	{number: 32, what: "floods and hostile requests; honest clients go on", nemeses: []string{"hostile", "flood"}, tests: []string{"./tests/e2e TestSlowFlood"}},
 	{number: 33, what: "one voter is never heard again, or hears nobody: the others lose nothing by it, and terms stand still", nemeses: []string{"mute-forever", "deaf-forever"}},
-	{number: 34, what: "two overlapping harms, drawn at random, for as long as one likes", without: "make jepsen-soak HOURS=48 is it; what is left out of the full tier is its length"},
+	{number: 34, what: "two overlapping harms, drawn at random, for as long as one likes", untestedReason: "make jepsen-soak HOURS=48 is it; what is left out of the full tier is its length"},
 	{number: 35, what: "requests in the sockets of a peer that stands still, which clients were refused elsewhere meanwhile", nemeses: []string{"freeze-asked"}},
 	{number: 36, what: "clients that are idle while others write more than is remembered for retries", nemeses: []string{"idle-clients"}},
 	{number: 37, what: "all peers restart after a transaction at its limits", nemeses: []string{"restart-limits"}},
@@ -66,8 +66,8 @@ var rows = []row{
 	},
 }
 
-// full returns the nemeses of all rows, in order and without repetition.
-func full() (names []string) {
+// allRowNemeses returns the nemeses of all rows, in order and without repetition.
+func allRowNemeses() (names []string) {
 	for _, r := range rows {
 		for _, n := range r.nemeses {
 			if !slices.Contains(names, n) {
@@ -93,7 +93,7 @@ func table() string {
 	var b strings.Builder
 	b.WriteString("| Row | What | Attacked by |\n|---|---|---|\n")
 	for _, r := range rows {
-		by := r.without
+		by := r.untestedReason
 		if by == "" {
 			var list []string
 			for _, n := range append(slices.Clone(r.nemeses), r.tests...) {

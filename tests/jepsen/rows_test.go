@@ -18,8 +18,8 @@ func TestRows(t *testing.T) {
 			t.Errorf("row %d stands after row %d", r.number, last)
 		}
 		last, seen[r.number] = r.number, true
-		if attacked := len(r.nemeses)+len(r.tests) > 0; attacked == (r.without != "") {
-			t.Errorf("row %d is attacked: %v; and left out: %q", r.number, attacked, r.without)
+		if attacked := len(r.nemeses)+len(r.tests) > 0; attacked == (r.untestedReason != "") {
+			t.Errorf("row %d is attacked: %v; and left out: %q", r.number, attacked, r.untestedReason)
 		}
 		for _, name := range r.nemeses {
 			if _, err := nemesis.Find(name, false); err != nil {
@@ -32,7 +32,7 @@ func TestRows(t *testing.T) {
 			t.Errorf("%s is in no row, so the full tier leaves it out", n.Name)
 		}
 	}
-	for _, name := range smoke {
+	for _, name := range smokeNemeses {
 		if _, err := nemesis.Find(name, false); err != nil {
 			t.Error(err)
 		}

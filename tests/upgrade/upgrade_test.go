@@ -25,7 +25,7 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-const patience = 90 * time.Second
+const timeout = 90 * time.Second
 
 // build builds the programs of this version, and those of the version that the file previous names,
 // from the history of this repository.
@@ -58,23 +58,23 @@ func build(t *testing.T) (before, now string) {
 	return before, now
 }
 
-type upgrading struct {
+type upgradeCluster struct {
 	*harness.Cluster
 	t        *testing.T
 	operator *client.Client
 	now      string // directory with the programs of this version
 }
 
-func (u *upgrading) must(err error) {
+func (u *upgradeCluster) must(err error) {
 	u.t.Helper()
 	if err != nil {
 		u.t.Fatal(err)
 	}
 }
 
-func (u *upgrading) eventually(what string, check func() error) {
+func (u *upgradeCluster) eventually(what string, check func() error) {
 	u.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	if err := harness.Poll(ctx, check); err != nil {
 		u.t.Fatalf("%s: %v", what, err)
@@ -82,7 +82,7 @@ func (u *upgrading) eventually(what string, check func() error) {
 }
 
 // restart stops a process and starts it again with another build.
-func (u *upgrading) restart(p *process.Child, binaries string) {
+func (u *upgradeCluster) restart(p *process.Child, binaries string) {
 	u.t.Helper()
 	u.must(p.Stop(nil))
 	p.Binary = filepath.Join(binaries, filepath.Base(p.Binary))
@@ -91,7 +91,7 @@ func (u *upgrading) restart(p *process.Child, binaries string) {
 
 // lead makes each voter the leader for a while, and uses the cluster through every peer during that
 // time.
-func (u *upgrading) lead(round string) {
+func (u *upgradeCluster) lead(round string) {
 	u.t.Helper()
 	ctx := u.t.Context()
 	for i := range u.Peers() {
@@ -106,13 +106,13 @@ func (u *upgrading) lead(round string) {
 			return errors.Join(fmt.Errorf("%s leads", s.Leader), u.operator.TransferLeadership(ctx, harness.PeerName(i)))
 		})
 		for via := range u.Peers() {
-			cl, done, err := u.Client(ctx, harness.Superuser, via)
+			cl, done, err := u.Client(ctx, harness.SuperuserPath, via)
 			u.must(err)
 			path, value := fmt.Sprintf("%s/%d/%d", round, i, via), map[string]string{"v": strconv.Itoa(via)}
 			if _, err := cl.Put(ctx, path, value, nil); err != nil {
 				u.t.Errorf("put through %s while %s leads: %v", harness.PeerName(via), harness.PeerName(i), err)
 			}
-			other, done2, err := u.Client(ctx, harness.Superuser, (via+1)%u.Peers())
+			other, done2, err := u.Client(ctx, harness.SuperuserPath, (via+1)%u.Peers())
 			u.must(err)
 			if got, _, err := other.Get(ctx, path, 0); err != nil || got["v"] != value["v"] {
 				u.t.Errorf("%s through %s while %s leads: %v, %v", path, harness.PeerName((via+1)%u.Peers()), harness.PeerName(i), got, err)
@@ -133,33 +133,33 @@ func TestSlowUpgrade(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	c, err := harness.Start(ctx, harness.Options{Dir: dir, Binaries: before, Voters: 3, Keepers: 3})
 	t.Cleanup(func() {
 		c.Close()
 		if t.Failed() {
-			c.Logs(t.Output(), 4000)
+			c.WriteLogTails(t.Output(), 4000)
 		}
 		os.RemoveAll(dir)
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	operator, done, err := c.Client(t.Context(), harness.Superuser)
+	operator, done, err := c.Client(t.Context(), harness.SuperuserPath)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(done)
-	u := &upgrading{c, t, operator, now}
+	u := &upgradeCluster{c, t, operator, now}
 
 	begun, err := operator.Status(t.Context())
 	u.must(err)
 	stop := u.load()
 	u.keepers("a new Keeper among peers of the version before", 0)
 	for i := range c.Peers() {
-		if s, err := operator.Status(t.Context()); err != nil || s.Level != begun.Level {
-			t.Errorf("with %s not upgraded the level is %d, after %d: %v", harness.PeerName(i), s.Level, begun.Level, err)
+		if s, err := operator.Status(t.Context()); err != nil || s.FormatLevel != begun.FormatLevel {
+			t.Errorf("with %s not upgraded the level is %d, after %d: %v", harness.PeerName(i), s.FormatLevel, begun.FormatLevel, err)
 		}
 		u.restart(c.Peer(i), now)
 		u.eventually("all serve", func() error { return serves(operator) })
@@ -169,17 +169,17 @@ func TestSlowUpgrade(t *testing.T) {
 	u.keepers("all Keepers are new", 2)
 	u.eventually("the level rises", func() error {
 		s, err := operator.Status(t.Context())
-		if err == nil && s.Level != fsm.Level {
-			err = fmt.Errorf("it is %d", s.Level)
+		if err == nil && s.FormatLevel != fsm.Level {
+			err = fmt.Errorf("it is %d", s.FormatLevel)
 		}
 		return err
 	})
 	stop()
-	u.eventually("all peers have one state", func() error { return c.Whole(t.Context(), operator) })
+	u.eventually("all peers have one state", func() error { return c.CheckConverged(t.Context(), operator) })
 
 	p := c.Peer(0)
 	u.restart(p, before)
-	if begun.Level == fsm.Level { // a return to the previous version is still possible
+	if begun.FormatLevel == fsm.Level { // a return to the previous version is still possible
 		u.eventually("all serve", func() error { return serves(operator) })
 		return
 	}
@@ -189,16 +189,16 @@ func TestSlowUpgrade(t *testing.T) {
 		}
 		return nil
 	})
-	if words := p.LastWords(); !strings.Contains(words, "newer") {
+	if words := p.LastLogLine(); !strings.Contains(words, "newer") {
 		t.Errorf("it says: %s", words)
 	}
 	p.Binary = filepath.Join(now, "nexus")
 	u.must(p.Start())
-	u.eventually("all peers have one state", func() error { return c.Whole(t.Context(), operator) })
+	u.eventually("all peers have one state", func() error { return c.CheckConverged(t.Context(), operator) })
 }
 
 // keepers upgrades one Keeper and waits until all Keepers have their shares.
-func (u *upgrading) keepers(what string, i int) {
+func (u *upgradeCluster) keepers(what string, i int) {
 	u.t.Helper()
 	u.restart(u.Keeper(i), u.now)
 	u.eventually("all Keepers have their shares: "+what, func() error {
@@ -234,8 +234,8 @@ func serves(operator *client.Client) error {
 
 // load increments one secret until stop is called. stop checks that no acknowledged write is
 // missing.
-func (u *upgrading) load() (stop func()) {
-	cl, done, err := u.Client(u.t.Context(), harness.Superuser)
+func (u *upgradeCluster) load() (stop func()) {
+	cl, done, err := u.Client(u.t.Context(), harness.SuperuserPath)
 	u.must(err)
 	ended := make(chan struct{})
 	acknowledged := 0

@@ -31,8 +31,8 @@ func render(root, version string, values map[string]any) (map[string]string, err
 	return files, err
 }
 
-// manifest writes the chart with its default values as one file, for those who do not use Helm.
-func (r *release) manifest() error {
+// writeManifest writes the chart with its default values as one file, for those who do not use Helm.
+func (r *release) writeManifest() error {
 	files, err := render(r.root, r.version, nil)
 	if err != nil {
 		return err

@@ -12,16 +12,16 @@ import (
 	"github.com/goreleaser/nfpm/v2/files"
 )
 
-// debian writes a package with the programs, the units, manuals and completions.
-func (r *release) debian(t target, programs []file) error {
+// writeDebianPackage writes a package with the programs, the units, manuals and completions.
+func (r *release) writeDebianPackage(t target, programs []file) error {
 	dir, err := os.MkdirTemp("", "debian")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	contents := files.Contents{{Destination: "/etc/spike", Type: files.TypeDir, FileInfo: &files.ContentFileInfo{Mode: 0o755, MTime: epoch}}}
-	for _, f := range append(programs[:len(programs):len(programs)], r.shared...) {
-		place := placeOf(f.name)
+	contents := files.Contents{{Destination: "/etc/spike", Type: files.TypeDir, FileInfo: &files.ContentFileInfo{Mode: 0o755, MTime: fileModTime}}}
+	for _, f := range append(programs[:len(programs):len(programs)], r.sharedFiles...) {
+		place := debianPathOf(f.name)
 		if place == "" {
 			continue
 		}
@@ -29,13 +29,13 @@ func (r *release) debian(t target, programs []file) error {
 		if err := os.WriteFile(source, f.content, 0o600); err != nil {
 			return err
 		}
-		contents = append(contents, &files.Content{Source: source, Destination: place, FileInfo: &files.ContentFileInfo{Mode: os.FileMode(f.mode), MTime: epoch}})
+		contents = append(contents, &files.Content{Source: source, Destination: place, FileInfo: &files.ContentFileInfo{Mode: os.FileMode(f.mode), MTime: fileModTime}})
 	}
 	installed := filepath.Join(dir, "installed")
 	if err := os.WriteFile(installed, []byte("#!/bin/sh\n[ ! -d /run/systemd/system ] || systemctl daemon-reload\n"), 0o600); err != nil {
 		return err
 	}
-	info := nfpm.WithDefaults(&nfpm.Info{Name: "spike-ha", Arch: t.arch, Platform: t.os, Version: r.version, MTime: epoch, Maintainer: "SPIKE HA <maintainers@spike.ist>",
+	info := nfpm.WithDefaults(&nfpm.Info{Name: "spike-ha", Arch: t.arch, Platform: t.os, Version: r.version, MTime: fileModTime, Maintainer: "SPIKE HA <maintainers@spike.ist>",
 		Homepage: "https://github.com/spike-ha/spike-ha", License: "Apache-2.0", Section: "admin", Description: "highly available secrets store behind SPIFFE identities", Overridables: nfpm.Overridables{Contents: contents, Scripts: nfpm.Scripts{PostInstall: installed}}})
 	if err := nfpm.PrepareForPackager(info, "deb"); err != nil {
 		return err
@@ -51,8 +51,8 @@ func (r *release) debian(t target, programs []file) error {
 	return os.WriteFile(filepath.Join(r.out, packager.ConventionalFileName(info)), deb.Bytes(), 0o644)
 }
 
-// placeOf returns where a file of the release belongs on a Debian system. Documents stay out.
-func placeOf(name string) string {
+// debianPathOf returns where a file of the release belongs on a Debian system. Documents stay out.
+func debianPathOf(name string) string {
 	dir, base := path.Split(name)
 	switch dir {
 	case "bin/":

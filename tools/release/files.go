@@ -22,8 +22,8 @@ func read(from, name string) (file, error) {
 	return file{name, 0o755, content}, err
 }
 
-// archive writes files below a directory with the name of the archive.
-func (r *release) archive(name string, files []file) error {
+// writeArchive writes files below a directory with the name of the archive.
+func (r *release) writeArchive(name string, files []file) error {
 	if err := os.MkdirAll(r.out, 0o755); err != nil {
 		return err
 	}
@@ -49,7 +49,7 @@ func (r *release) archive(name string, files []file) error {
 func writeTar(w io.Writer, files []file) error {
 	t := tar.NewWriter(w)
 	for _, f := range files {
-		if err := t.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: f.name, Mode: f.mode, Size: int64(len(f.content)), ModTime: epoch, Format: tar.FormatPAX}); err != nil {
+		if err := t.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: f.name, Mode: f.mode, Size: int64(len(f.content)), ModTime: fileModTime, Format: tar.FormatPAX}); err != nil {
 			return err
 		}
 		if _, err := t.Write(f.content); err != nil {

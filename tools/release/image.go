@@ -14,9 +14,9 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/tarball"
 )
 
-// image writes an image with nothing but one static program, which runs without rights. "podman load"
+// writeImage writes an image with nothing but one static program, which runs without rights. "podman load"
 // and "ctr images import" read it.
-func (r *release) image(t target, program file) error {
+func (r *release) writeImage(t target, program file) error {
 	program.name = path.Base(program.name)
 	var content bytes.Buffer
 	if err := writeTar(&content, []file{program}); err != nil {
@@ -35,7 +35,7 @@ func (r *release) image(t target, program file) error {
 		return err
 	}
 	config = config.DeepCopy()
-	config.OS, config.Architecture, config.Created = t.os, t.arch, v1.Time{Time: epoch}
+	config.OS, config.Architecture, config.Created = t.os, t.arch, v1.Time{Time: fileModTime}
 	config.Config = v1.Config{User: "65532:65532", Entrypoint: []string{"/" + program.name}, Labels: map[string]string{
 		"org.opencontainers.image.source": "https://github.com/spike-ha/spike-ha", "org.opencontainers.image.version": r.version, "org.opencontainers.image.licenses": "Apache-2.0"}}
 	if image, err = mutate.ConfigFile(image, config); err != nil {

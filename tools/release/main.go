@@ -25,8 +25,8 @@ import (
 	"github.com/spike-ha/spike-ha/seal/keeper"
 )
 
-// epoch is the time of every file.
-var epoch = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+// fileModTime is the time of every file.
+var fileModTime = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
 // target is a platform, and the programs that it gets.
 type target struct {
@@ -43,10 +43,10 @@ var targets = []target{
 
 // release is what all parts need.
 type release struct {
-	version string // v0.1.0
-	root    string // of the source
-	out     string
-	shared  []file // manuals, completions and documents, which are the same everywhere
+	version     string // v0.1.0
+	root        string // of the source
+	out         string
+	sharedFiles []file // manuals, completions and documents, which are the same everywhere
 }
 
 func main() {
@@ -70,7 +70,7 @@ func (r *release) run(only string) (err error) {
 	if err := os.RemoveAll(r.out); err != nil {
 		return err
 	}
-	if r.shared, err = r.documents(); err != nil {
+	if r.sharedFiles, err = r.documents(); err != nil {
 		return err
 	}
 	for _, t := range targets {
@@ -81,10 +81,10 @@ func (r *release) run(only string) (err error) {
 			return fmt.Errorf("%s/%s: %w", t.os, t.arch, err)
 		}
 	}
-	if err := r.manifest(); err != nil {
+	if err := r.writeManifest(); err != nil {
 		return err
 	}
-	return r.checksums()
+	return r.writeChecksums()
 }
 
 // build makes everything for one platform.
@@ -108,29 +108,29 @@ func (r *release) build(t target) error {
 			return err
 		}
 		programs = append(programs, program)
-		if err := r.partList(t, name, path); err != nil {
+		if err := r.writeSBOM(t, name, path); err != nil {
 			return err
 		}
 	}
 	name := fmt.Sprintf("spike-ha_%s_%s_%s", r.version, t.os, t.arch)
-	if err := r.archive(name, append(slices.Clone(programs), r.shared...)); err != nil {
+	if err := r.writeArchive(name, append(slices.Clone(programs), r.sharedFiles...)); err != nil {
 		return err
 	}
 	if t.os != "linux" {
 		return nil
 	}
 	for _, p := range programs {
-		if err := r.image(t, p); err != nil {
+		if err := r.writeImage(t, p); err != nil {
 			return err
 		}
 	}
-	return r.debian(t, programs)
+	return r.writeDebianPackage(t, programs)
 }
 
 // documents returns the files that are the same on all platforms.
 func (r *release) documents() (all []file, err error) {
 	for name, make := range map[string]func() (string, error){
-		"spikectl": cli.Manual, "nexus": manualOf(node.App(io.Discard)), "keeper": manualOf(keeper.App(io.Discard)),
+		"spikectl": cli.Manual, "nexus": manualOf(node.NewApp(io.Discard)), "keeper": manualOf(keeper.App(io.Discard)),
 	} {
 		text, err := make()
 		if err != nil {
@@ -171,8 +171,8 @@ func manualOf(program *urfave.App) func() (string, error) {
 	return func() (string, error) { return program.ToManWithSection(1) }
 }
 
-// checksums writes SHA256SUMS, which "sha256sum --check" reads.
-func (r *release) checksums() error {
+// writeChecksums writes SHA256SUMS, which "sha256sum --check" reads.
+func (r *release) writeChecksums() error {
 	entries, err := os.ReadDir(r.out)
 	if err != nil {
 		return err

@@ -28,16 +28,16 @@ func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 	defer cancel(nil)
 	go func() {
 		select {
-		case <-s.fell:
-			cancel(errors.New(s.fall))
-		case <-s.down:
+		case <-s.startFailed:
+			cancel(errors.New(s.startFailure))
+		case <-s.stopRequested:
 			cancel(errors.New("it was asked to stop"))
 		case <-ctx.Done():
 		}
 	}()
 	status, err := s.bringUp(ctx)
-	if err == nil && s.options.Objects {
-		err = s.bringUpObjects(ctx)
+	if err == nil && s.options.WithGateway {
+		err = s.bringUpGateway(ctx)
 	}
 	if err != nil {
 		if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
@@ -46,7 +46,7 @@ func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 		return status, fmt.Errorf("the cluster did not come up: %w", err)
 	}
 	s.mu.Lock()
-	s.rising = false
+	s.starting = false
 	s.mu.Unlock()
 	return status, nil
 }
@@ -57,55 +57,55 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 		return status, err
 	}
 	defer done()
-	s.options.Say("waiting until the peers have formed a cluster …")
+	s.options.Logf("waiting until the peers have formed a cluster …")
 	var all []types.Health
 	err = localcluster.Poll(ctx, func() error {
-		all, err = healths(ctx, cl)
+		all, err = fetchPeerHealth(ctx, cl)
 		for _, h := range all {
 			switch {
 			case !h.Formed:
 				return fmt.Errorf("%s is not part of a cluster yet", h.Peer)
-			case !h.Current:
+			case !h.Synced:
 				return fmt.Errorf("%s has not learnt from a majority of the peers how the cluster stands", h.Peer)
 			}
 		}
 		return err
 	})
 	if err != nil {
-		return status, withReason(ctx, cl, err)
+		return status, withFormingReason(ctx, cl, err)
 	}
 	switch {
-	case !all[0].Initialised && !some(all, func(h types.Health) bool { return h.Initialised }):
-		s.options.Say("giving it its root key, and the Keepers their shares …")
+	case !all[0].Initialized && !anyPeer(all, func(h types.Health) bool { return h.Initialized }):
+		s.options.Logf("giving it its root key, and the Keepers their shares …")
 		// This must not be interrupted. A cluster with a root key but without recovery shares could
 		// not be opened again.
-		whole, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyPatience)
+		whole, cancel := context.WithTimeout(context.WithoutCancel(ctx), bootstrapTimeout)
 		defer cancel()
-		if err := s.initialise(whole); err != nil {
+		if err := s.initialize(whole); err != nil {
 			return status, err
 		}
-		if err := s.keepShares(whole, cl); err != nil {
+		if err := s.saveRecoveryShares(whole, cl); err != nil {
 			return status, err
 		}
-	case !some(all, func(h types.Health) bool { return !h.Sealed }):
-		s.options.Say("the Keepers have lost their shares, as they do when all stop; opening the cluster with its recovery shares …")
-		if err := s.restore(ctx, cl); err != nil {
+	case !anyPeer(all, func(h types.Health) bool { return !h.Sealed }):
+		s.options.Logf("the Keepers have lost their shares, as they do when all stop; opening the cluster with its recovery shares …")
+		if err := s.unsealWithShares(ctx, cl); err != nil {
 			return status, err
 		}
 	}
-	s.options.Say("waiting until every peer serves …")
-	if status, err = s.Serving(ctx, cl); err != nil {
+	s.options.Logf("waiting until every peer serves …")
+	if status, err = s.AwaitServing(ctx, cl); err != nil {
 		return status, err
 	}
-	if files, _ := share.Files(s.home.path("recovery")); len(files) < status.Shares {
-		return status, s.keepShares(ctx, cl) // lost, or incomplete after a crash
+	if files, _ := share.ListFiles(s.dir.path("recovery")); len(files) < status.Shares {
+		return status, s.saveRecoveryShares(ctx, cl) // lost, or incomplete after a crash
 	}
 	return status, nil
 }
 
-// withReason adds a reason to the error of a cluster that ran out of time: the one given by a
+// withFormingReason adds a reason to the error of a cluster that ran out of time: the one given by a
 // peer that is still forming.
-func withReason(ctx context.Context, cl *client.Client, err error) error {
+func withFormingReason(ctx context.Context, cl *client.Client, err error) error {
 	if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		return err
 	}
@@ -120,15 +120,15 @@ func withReason(ctx context.Context, cl *client.Client, err error) error {
 	return err
 }
 
-// pollEvery is the pause between two checks.
-const pollEvery = 50 * time.Millisecond
+// pollInterval is the pause between two checks.
+const pollInterval = 50 * time.Millisecond
 
-// keyPatience is the longest time to create the root key and to export its shares.
-const keyPatience = 30 * time.Second
+// bootstrapTimeout is the longest time to create the root key and to export its shares.
+const bootstrapTimeout = 30 * time.Second
 
-// Serving waits until all peers are unsealed and follow one leader, and all Keepers have their
+// AwaitServing waits until all peers are unsealed and follow one leader, and all Keepers have their
 // shares.
-func (s *Supervisor) Serving(ctx context.Context, cl *client.Client) (status types.Status, err error) {
+func (s *Supervisor) AwaitServing(ctx context.Context, cl *client.Client) (status types.Status, err error) {
 	err = localcluster.Poll(ctx, func() error {
 		if status, err = cl.Status(ctx); err != nil {
 			return err
@@ -154,7 +154,7 @@ func (s *Supervisor) Serving(ctx context.Context, cl *client.Client) (status typ
 	return status, err
 }
 
-func (s *Supervisor) initialise(ctx context.Context) error {
+func (s *Supervisor) initialize(ctx context.Context) error {
 	cl, done, err := s.Client(ctx, "/spike/bootstrap")
 	if err != nil {
 		return err
@@ -168,9 +168,9 @@ func (s *Supervisor) initialise(ctx context.Context) error {
 	return err
 }
 
-// keepShares exports the recovery shares into the directory and reports that to the cluster.
+// saveRecoveryShares exports the recovery shares into the directory and reports that to the cluster.
 // The cluster's alarm about missing recovery shares then ends.
-func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) error {
+func (s *Supervisor) saveRecoveryShares(ctx context.Context, operator *client.Client) error {
 	status, err := operator.Status(ctx)
 	if err != nil {
 		return err
@@ -190,7 +190,7 @@ func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) er
 		return err
 	}
 	for _, f := range files {
-		if err := s.keepShare(f, key); err != nil {
+		if err := s.saveRecoveryShare(f, key); err != nil {
 			return err
 		}
 	}
@@ -202,8 +202,8 @@ func (s *Supervisor) keepShares(ctx context.Context, operator *client.Client) er
 	return nil
 }
 
-// keepShare decrypts a recovery file, and writes its share into the directory.
-func (s *Supervisor) keepShare(f types.RecoveryFile, key age.Identity) error {
+// saveRecoveryShare decrypts a recovery file, and writes its share into the directory.
+func (s *Supervisor) saveRecoveryShare(f types.RecoveryFile, key age.Identity) error {
 	file, err := recoveryfile.Parse([]byte(f.Content))
 	if err != nil {
 		return err
@@ -212,12 +212,12 @@ func (s *Supervisor) keepShare(f types.RecoveryFile, key age.Identity) error {
 	if err != nil {
 		return err
 	}
-	_, err = share.Write(s.home.path("recovery"), file.Index, (*[32]byte)(shard), true)
+	_, err = share.Write(s.dir.path("recovery"), file.Index, (*[32]byte)(shard), true)
 	return err
 }
 
 func (s *Supervisor) readShares() (list []share.Share, err error) {
-	files, err := share.Files(s.home.path("recovery"))
+	files, err := share.ListFiles(s.dir.path("recovery"))
 	if err != nil {
 		return nil, err
 	}
@@ -236,14 +236,14 @@ func (s *Supervisor) readShares() (list []share.Share, err error) {
 	if len(list) == 0 {
 		return nil, fmt.Errorf("every peer and Keeper was stopped, and there are no recovery shares in %s: "+
 			"this cluster cannot be opened any more without them. Put copies of the files spike.recovery.*.txt there, then run 'spikectl dev up' again. "+
-			"Without any, begin another cluster: --dir", s.home.path("recovery"))
+			"Without any, begin another cluster: --dir", s.dir.path("recovery"))
 	}
 	return list, nil
 }
 
-// restore submits the shares until the cluster is open. The leader collects them, so after a
+// unsealWithShares submits the shares until the cluster is open. The leader collects them, so after a
 // change of leader all are submitted again.
-func (s *Supervisor) restore(ctx context.Context, operator *client.Client) error {
+func (s *Supervisor) unsealWithShares(ctx context.Context, operator *client.Client) error {
 	shares, err := s.readShares()
 	if err != nil {
 		return err
@@ -259,7 +259,7 @@ func (s *Supervisor) restore(ctx context.Context, operator *client.Client) error
 			var answer struct {
 				Restored bool `json:"restored"`
 			}
-			err := cl.Wire(ctx, types.WireRestore, "", one, &answer)
+			err := cl.CallSpike(ctx, types.SpikeRouteRestore, "", one, &answer)
 			if answer.Restored {
 				return nil
 			}
@@ -267,14 +267,14 @@ func (s *Supervisor) restore(ctx context.Context, operator *client.Client) error
 				return err
 			}
 		}
-		if all, err := healths(ctx, operator); err == nil && some(all, func(h types.Health) bool { return !h.Sealed }) {
+		if all, err := fetchPeerHealth(ctx, operator); err == nil && anyPeer(all, func(h types.Health) bool { return !h.Sealed }) {
 			return nil
 		}
 		return errors.New("the recovery shares did not open the cluster: are they of another one?")
 	})
 }
 
-func healths(ctx context.Context, cl *client.Client) (list []types.Health, err error) {
+func fetchPeerHealth(ctx context.Context, cl *client.Client) (list []types.Health, err error) {
 	for i := range cl.Peers() {
 		h, err := cl.Health(ctx, i)
 		if err != nil {
@@ -285,7 +285,7 @@ func healths(ctx context.Context, cl *client.Client) (list []types.Health, err e
 	return list, nil
 }
 
-func some(list []types.Health, is func(types.Health) bool) bool {
+func anyPeer(list []types.Health, is func(types.Health) bool) bool {
 	for _, h := range list {
 		if is(h) {
 			return true

@@ -23,9 +23,9 @@ import (
 // directory of mode 0700.
 
 const (
-	controlSocket  = "control.sock"
-	controlTimeout = time.Minute // longer than it takes to stop a process by force
-	maxControl     = 1 << 20
+	controlSocket         = "control.sock"
+	controlTimeout        = time.Minute // longer than it takes to stop a process by force
+	maxControlMessageSize = 1 << 20
 )
 
 type controlRequest struct {
@@ -33,19 +33,19 @@ type controlRequest struct {
 	Name string `json:"name,omitempty"` // name of a process, or a SPIFFE path
 }
 
-type controlAnswer struct {
-	Error      string         `json:"error,omitempty"`
-	Supervisor int            `json:"supervisor"`
-	Shape      Shape          `json:"shape"`
-	Processes  []process.Info `json:"processes,omitempty"`
-	Socket     string         `json:"socket,omitempty"`
+type controlResponse struct {
+	Error         string         `json:"error,omitempty"`
+	SupervisorPID int            `json:"supervisor"`
+	Layout        Layout         `json:"shape"`
+	Processes     []process.Info `json:"processes,omitempty"`
+	Socket        string         `json:"socket,omitempty"`
 }
 
 func (s *Supervisor) serveControl() (err error) {
-	name := filepath.Join(s.shape.Sockets, controlSocket)
+	name := filepath.Join(s.layout.SocketDir, controlSocket)
 	// This process holds the lock, so the socket is left from a dead supervisor.
 	os.Remove(name)
-	if s.control, err = net.Listen("unix", name); err != nil {
+	if s.controlListener, err = net.Listen("unix", name); err != nil {
 		return err
 	}
 	if err := os.Chmod(name, 0o600); err != nil {
@@ -53,33 +53,33 @@ func (s *Supervisor) serveControl() (err error) {
 	}
 	go func() {
 		for {
-			conn, err := s.control.Accept()
+			conn, err := s.controlListener.Accept()
 			if err != nil {
 				return
 			}
-			s.served.Go(func() { s.converse(conn) })
+			s.controlRequests.Go(func() { s.serveControlConn(conn) })
 		}
 	}()
 	return nil
 }
 
-func (s *Supervisor) converse(conn net.Conn) {
+func (s *Supervisor) serveControlConn(conn net.Conn) {
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(controlTimeout))
 	var r controlRequest
-	answer := controlAnswer{Supervisor: os.Getpid()}
-	err := json.NewDecoder(io.LimitReader(conn, maxControl)).Decode(&r)
+	answer := controlResponse{SupervisorPID: os.Getpid()}
+	err := json.NewDecoder(io.LimitReader(conn, maxControlMessageSize)).Decode(&r)
 	if err == nil {
-		answer.Socket, err = s.obey(r)
+		answer.Socket, err = s.handleControlRequest(r)
 	}
 	if err != nil {
 		answer.Error = err.Error()
 	}
-	answer.Shape, answer.Processes = s.Shape(), s.Processes()
+	answer.Layout, answer.Processes = s.Layout(), s.Processes()
 	json.NewEncoder(conn).Encode(answer)
 }
 
-func (s *Supervisor) obey(r controlRequest) (socket string, err error) {
+func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err error) {
 	switch r.Op {
 	case "status":
 	case "socket": // identity of a predefined role
@@ -93,7 +93,7 @@ func (s *Supervisor) obey(r controlRequest) (socket string, err error) {
 	case "kill":
 		err = s.Kill(r.Name)
 	case "down":
-		s.downOnce.Do(func() { close(s.down) })
+		s.stopOnce.Do(func() { close(s.stopRequested) })
 	default:
 		err = fmt.Errorf("the request %q is not known", r.Op)
 	}
@@ -103,29 +103,29 @@ func (s *Supervisor) obey(r controlRequest) (socket string, err error) {
 // ErrNotRunning means that no supervisor uses the directory.
 var ErrNotRunning = errors.New("no development cluster runs there")
 
-// Remote is a cluster that another process supervises.
-type Remote struct {
+// ControlClient is a cluster that another process supervises.
+type ControlClient struct {
 	dir    string
 	socket string
 }
 
 // Dial returns the running cluster of dir.
-func Dial(dir string) (*Remote, error) {
+func Dial(dir string) (*ControlClient, error) {
 	abs, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	shape, exists, err := readShape(abs)
+	shape, exists, err := readLayout(abs)
 	if err != nil {
 		return nil, err
 	}
-	if !exists || !locked(abs) {
+	if !exists || !isDirLocked(abs) {
 		return nil, fmt.Errorf("%w (%s): 'spikectl dev up' starts one, --dir names another directory", ErrNotRunning, dir)
 	}
-	return &Remote{abs, filepath.Join(shape.Sockets, controlSocket)}, nil
+	return &ControlClient{abs, filepath.Join(shape.SocketDir, controlSocket)}, nil
 }
 
-func (r *Remote) ask(op, name string) (answer controlAnswer, err error) {
+func (r *ControlClient) call(op, name string) (answer controlResponse, err error) {
 	conn, err := net.DialTimeout("unix", r.socket, 5*time.Second)
 	if err != nil {
 		return answer, fmt.Errorf("the supervisor of %s does not answer; is it just starting or stopping? %w", r.dir, err)
@@ -135,7 +135,7 @@ func (r *Remote) ask(op, name string) (answer controlAnswer, err error) {
 	if err := json.NewEncoder(conn).Encode(controlRequest{op, name}); err != nil {
 		return answer, err
 	}
-	if err := json.NewDecoder(io.LimitReader(conn, maxControl)).Decode(&answer); err != nil {
+	if err := json.NewDecoder(io.LimitReader(conn, maxControlMessageSize)).Decode(&answer); err != nil {
 		return answer, fmt.Errorf("the supervisor of %s does not answer: %w", r.dir, err)
 	}
 	if answer.Error != "" {
@@ -146,20 +146,20 @@ func (r *Remote) ask(op, name string) (answer controlAnswer, err error) {
 
 // Report describes a supervisor and its processes.
 type Report struct {
-	Supervisor int            `json:"supervisor"` // process id
-	Shape      Shape          `json:"-"`
-	Processes  []process.Info `json:"processes"`
+	SupervisorPID int            `json:"supervisor"` // process id
+	Layout        Layout         `json:"-"`
+	Processes     []process.Info `json:"processes"`
 }
 
 // Report returns the state of the processes.
-func (r *Remote) Report() (Report, error) {
-	a, err := r.ask("status", "")
-	return Report{a.Supervisor, a.Shape, a.Processes}, err
+func (r *ControlClient) Report() (Report, error) {
+	a, err := r.call("status", "")
+	return Report{a.SupervisorPID, a.Layout, a.Processes}, err
 }
 
-// Do starts, stops or kills a process, as op says, and returns its new state.
-func (r *Remote) Do(op, name string) (process.Info, error) {
-	a, err := r.ask(op, name)
+// ControlProcess starts, stops or kills a process, as op says, and returns its new state.
+func (r *ControlClient) ControlProcess(op, name string) (process.Info, error) {
+	a, err := r.call(op, name)
 	for _, p := range a.Processes {
 		if p.Name == name {
 			return p, err
@@ -168,21 +168,21 @@ func (r *Remote) Do(op, name string) (process.Info, error) {
 	return process.Info{}, err
 }
 
-// Socket returns the address of the socket for the identity at path, and the cluster's shape.
-func (r *Remote) Socket(path string) (string, Shape, error) {
-	a, err := r.ask("socket", path)
-	return a.Socket, a.Shape, err
+// IdentitySocket returns the address of the socket for the identity at path, and the cluster's shape.
+func (r *ControlClient) IdentitySocket(path string) (string, Layout, error) {
+	a, err := r.call("socket", path)
+	return a.Socket, a.Layout, err
 }
 
 // AddIdentity is like Socket, for an identity that is served again after each start.
-func (r *Remote) AddIdentity(path string) (string, error) {
-	a, err := r.ask("identity", path)
+func (r *ControlClient) AddIdentity(path string) (string, error) {
+	a, err := r.call("identity", path)
 	return a.Socket, err
 }
 
 // Status returns the status of the cluster itself.
-func (r *Remote) Status(ctx context.Context) (types.Status, error) {
-	socket, shape, err := r.Socket(RolePath("superuser"))
+func (r *ControlClient) Status(ctx context.Context) (types.Status, error) {
+	socket, shape, err := r.IdentitySocket(RolePath("superuser"))
 	if err != nil {
 		return types.Status{}, err
 	}
@@ -195,12 +195,12 @@ func (r *Remote) Status(ctx context.Context) (types.Status, error) {
 }
 
 // AwaitPeer waits until the peer with this name serves.
-func (r *Remote) AwaitPeer(ctx context.Context, name string) error {
+func (r *ControlClient) AwaitPeer(ctx context.Context, name string) error {
 	number, err := strconv.Atoi(strings.TrimPrefix(name, "nexus-"))
 	if err != nil {
 		return err
 	}
-	socket, shape, err := r.Socket(RolePath("superuser"))
+	socket, shape, err := r.IdentitySocket(RolePath("superuser"))
 	if err != nil {
 		return err
 	}
@@ -219,13 +219,13 @@ func (r *Remote) AwaitPeer(ctx context.Context, name string) error {
 }
 
 // Stop stops the cluster and waits until all processes have ended.
-func (r *Remote) Stop(ctx context.Context) error {
-	if _, err := r.ask("down", ""); err != nil {
+func (r *ControlClient) Stop(ctx context.Context) error {
+	if _, err := r.call("down", ""); err != nil {
 		return err
 	}
-	tick := time.NewTicker(pollEvery)
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
-	for locked(r.dir) {
+	for isDirLocked(r.dir) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():

@@ -50,19 +50,19 @@ const (
 const Warning = "WARNING: this development cluster keeps its recovery shares next to its data (%s), to open itself " +
 	"after a full stop. Everyone who can read that directory can read every secret. A real cluster must never do this."
 
-// Shape describes a cluster. It stays in the directory while the cluster is stopped.
-type Shape struct {
+// Layout describes a cluster. It stays in the directory while the cluster is stopped.
+type Layout struct {
 	Format   int `json:"format"`
 	Peers    int `json:"peers"`
 	Keepers  int `json:"keepers"`
 	BasePort int `json:"basePort"`
-	// Sockets is the directory of all sockets. It is outside the cluster's directory if that has a
+	// SocketDir is the directory of all sockets. It is outside the cluster's directory if that has a
 	// path too long for sockets.
-	Sockets string `json:"sockets"`
+	SocketDir string `json:"sockets"`
 	// Identities are the SPIFFE paths that the user added. They are served again after each start.
 	Identities []string `json:"identities,omitempty"`
-	// Objects is set if the latest start included the S3 gateway and its stores.
-	Objects bool `json:"objects,omitempty"`
+	// WithGateway is set if the latest start included the S3URL gateway and its stores.
+	WithGateway bool `json:"objects,omitempty"`
 }
 
 // Ports of peer i and Keeper i, relative to BasePort + 10·(i-1). With the default base port,
@@ -72,30 +72,30 @@ const (
 	portKeeper
 	portPeer
 	portMetrics
-	portStore   // of store i
-	portS3      // of the gateway, with i = 1
-	portControl // likewise
-	portClaim   // held by the supervisor: see claimPorts
-	portStep    = 10
+	portBackend      // of store i
+	portS3           // of the gateway, with i = 1
+	portGatewayAdmin // likewise
+	portClaim        // held by the supervisor: see claimPorts
+	portStep         = 10
 )
 
-func (s Shape) address(i, what int) string {
+func (s Layout) address(i, what int) string {
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(s.BasePort+portStep*(i-1)+what))
 }
 
-// API returns the address of peer i's API. Peers are numbered from 1.
-func (s Shape) API(i int) string { return "https://" + s.address(i, portAPI) }
+// APIURL returns the address of peer i's APIURL. Peers are numbered from 1.
+func (s Layout) APIURL(i int) string { return "https://" + s.address(i, portAPI) }
 
-// APIs returns the addresses of all peers' APIs.
-func (s Shape) APIs() (list []string) {
+// APIURLs returns the addresses of all peers' APIURLs.
+func (s Layout) APIURLs() (list []string) {
 	for i := 1; i <= s.Peers; i++ {
-		list = append(list, s.API(i))
+		list = append(list, s.APIURL(i))
 	}
 	return list
 }
 
 // ports returns every address with its purpose.
-func (s Shape) ports() (list [][2]string) {
+func (s Layout) ports() (list [][2]string) {
 	for i := 1; i <= s.Peers; i++ {
 		list = append(list, [2]string{s.address(i, portAPI), fmt.Sprintf("the API of nexus-%d", i)},
 			[2]string{s.address(i, portPeer), fmt.Sprintf("the peer link of nexus-%d", i)},
@@ -104,33 +104,33 @@ func (s Shape) ports() (list [][2]string) {
 	for i := 1; i <= s.Keepers; i++ {
 		list = append(list, [2]string{s.address(i, portKeeper), fmt.Sprintf("keeper-%d", i)})
 	}
-	if s.Objects {
-		for i, store := range stores {
-			list = append(list, [2]string{s.address(i+1, portStore), "the store " + store.name})
+	if s.WithGateway {
+		for i, store := range devBackends {
+			list = append(list, [2]string{s.address(i+1, portBackend), "the store " + store.name})
 		}
 		list = append(list, [2]string{s.address(1, portS3), "the S3 port of the gateway"},
-			[2]string{s.address(1, portControl), "the control port of the gateway"})
+			[2]string{s.address(1, portGatewayAdmin), "the control port of the gateway"})
 	}
 	return list
 }
 
-// PortTakenError means that another program uses a port of the cluster.
-type PortTakenError struct {
-	Address string
-	Use     string // purpose of the port
-	Base    int
+// PortInUseError means that another program uses a port of the cluster.
+type PortInUseError struct {
+	Address  string
+	Purpose  string // purpose of the port
+	BasePort int
 }
 
-func (e *PortTakenError) Error() string {
-	return fmt.Sprintf("the port %s, wanted for %s, is taken: choose another range with --base-port (0 finds a free one; with make: 'make dev BASE_PORT=0')", e.Address, e.Use)
+func (e *PortInUseError) Error() string {
+	return fmt.Sprintf("the port %s, wanted for %s, is taken: choose another range with --base-port (0 finds a free one; with make: 'make dev BASE_PORT=0')", e.Address, e.Purpose)
 }
 
 // checkPorts returns an error if a port is not free. It opens each port for a moment.
-func (s Shape) checkPorts() error {
+func (s Layout) checkPorts() error {
 	for _, p := range s.ports() {
 		l, err := net.Listen("tcp", p[0])
 		if errors.Is(err, syscall.EADDRINUSE) {
-			return &PortTakenError{Address: p[0], Use: p[1], Base: s.BasePort}
+			return &PortInUseError{Address: p[0], Purpose: p[1], BasePort: s.BasePort}
 		}
 		if err != nil {
 			return fmt.Errorf("the port for %s cannot be opened: %w", p[1], err)
@@ -140,27 +140,27 @@ func (s Shape) checkPorts() error {
 	return nil
 }
 
-// readShape reads the description of the cluster in dir. A missing description is not an error.
-func readShape(dir string) (s Shape, exists bool, err error) {
-	raw, err := os.ReadFile(filepath.Join(dir, shapeFile))
+// readLayout reads the description of the cluster in dir. A missing description is not an error.
+func readLayout(dir string) (s Layout, exists bool, err error) {
+	raw, err := os.ReadFile(filepath.Join(dir, layoutFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return s, false, nil
 	}
 	if err != nil {
 		return s, false, err
 	}
-	if err := json.Unmarshal(raw, &s); err != nil || s.Format != shapeFormat {
-		return s, false, fmt.Errorf("%s is not of this version of spikectl: remove the directory to start anew", filepath.Join(dir, shapeFile))
+	if err := json.Unmarshal(raw, &s); err != nil || s.Format != layoutFormat {
+		return s, false, fmt.Errorf("%s is not of this version of spikectl: remove the directory to start anew", filepath.Join(dir, layoutFile))
 	}
 	return s, true, nil
 }
 
 const (
-	shapeFormat = 1
-	shapeFile   = "cluster.json"
+	layoutFormat = 1
+	layoutFile   = "cluster.json"
 )
 
-func (s Shape) save(dir string) error { return writeJSON(filepath.Join(dir, shapeFile), s) }
+func (s Layout) save(dir string) error { return writeJSON(filepath.Join(dir, layoutFile), s) }
 
 // writeJSON is writeFile for a JSON document.
 func writeJSON(name string, value any) error {

@@ -21,7 +21,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/testutil/race"
 )
 
-const patience = 60 * time.Second
+const timeout = 60 * time.Second
 
 // programs is the directory with nexus and keeper, which TestMain has built.
 var programs string
@@ -43,41 +43,41 @@ func build(m *testing.M) int {
 	return m.Run()
 }
 
-// words collects the messages of a supervisor.
-type words struct {
+// logRecorder collects the messages of a supervisor.
+type logRecorder struct {
 	mu   sync.Mutex
 	said []string
 }
 
-func (w *words) say(format string, args ...any) {
+func (w *logRecorder) logf(format string, args ...any) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.said = append(w.said, fmt.Sprintf(format, args...))
 }
 
-func (w *words) contains(s string) bool {
+func (w *logRecorder) contains(s string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return slices.ContainsFunc(w.said, func(x string) bool { return strings.Contains(x, s) })
 }
 
-func bounded(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+func testContext(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-func options(t *testing.T, w *words) Options {
+func options(t *testing.T, w *logRecorder) Options {
 	dir, err := os.MkdirTemp("", "spike") // the path of t.TempDir is too long for sockets
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	return Options{Dir: filepath.Join(dir, "c"), BasePort: FreePorts, Binaries: programs, Say: w.say}
+	return Options{Dir: filepath.Join(dir, "c"), BasePort: FreePorts, BinDir: programs, Logf: w.logf}
 }
 
-// fake creates programs that are shell scripts.
-func fake(t *testing.T, nexus, keeper string) string {
+// writeFakePrograms creates programs that are shell scripts.
+func writeFakePrograms(t *testing.T, nexus, keeper string) string {
 	// A process that another test starts now would inherit the open file, which then cannot be executed.
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
@@ -100,24 +100,24 @@ func open(t *testing.T, o Options) *Supervisor {
 	return s
 }
 
-func TestLifeOfACluster(t *testing.T) {
+func TestClusterLifecycle(t *testing.T) {
 	t.Parallel()
-	var w words
+	var w logRecorder
 	o := options(t, &w)
 	o.Peers = 1
 	s := open(t, o)
-	status, err := s.BringUp(bounded(t))
+	status, err := s.BringUp(testContext(t))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if len(status.Peers) != 1 || len(status.Keepers) != 3 || status.Threshold != 2 {
 		t.Fatalf("%+v", status)
 	}
-	cl, done, err := s.Client(bounded(t), RolePath("superuser"))
+	cl, done, err := s.Client(testContext(t), RolePath("superuser"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := cl.Put(bounded(t), "a/b", map[string]string{"k": "v"}, nil); err != nil {
+	if _, err := cl.Put(testContext(t), "a/b", map[string]string{"k": "v"}, nil); err != nil {
 		t.Fatal(err)
 	}
 	done()
@@ -134,13 +134,13 @@ func TestLifeOfACluster(t *testing.T) {
 	if _, err := r.AddIdentity("workload"); err == nil {
 		t.Error("an identity without a path was served")
 	}
-	if _, err := r.ask("dance", ""); err == nil {
+	if _, err := r.call("dance", ""); err == nil {
 		t.Error("an unknown request was obeyed")
 	}
-	if p, err := r.Do("kill", "keeper-2"); err != nil || p.State != process.Killed || p.PID != 0 {
+	if p, err := r.ControlProcess("kill", "keeper-2"); err != nil || p.State != process.Killed || p.PID != 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
-	if p, err := r.Do("start", "keeper-2"); err != nil || p.State != process.Running || p.PID == 0 {
+	if p, err := r.ControlProcess("start", "keeper-2"); err != nil || p.State != process.Running || p.PID == 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
 	if _, err := Open(t.Context(), o); !errors.Is(err, ErrRunning) {
@@ -152,7 +152,7 @@ func TestLifeOfACluster(t *testing.T) {
 	if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	if err := localcluster.Poll(bounded(t), func() error {
+	if err := localcluster.Poll(testContext(t), func() error {
 		if !w.contains("nexus-1 ended (signal: killed)") {
 			return errors.New("nothing was said")
 		}
@@ -170,7 +170,7 @@ func TestLifeOfACluster(t *testing.T) {
 	}
 	o.BasePort = KeepPorts
 	s = open(t, o)
-	if _, err := s.BringUp(bounded(t)); err != nil {
+	if _, err := s.BringUp(testContext(t)); err != nil {
 		t.Fatal(err)
 	}
 	if !w.contains("opening the cluster with its recovery shares") {
@@ -192,27 +192,27 @@ func TestLifeOfACluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	s = open(t, o)
-	if _, err := s.BringUp(bounded(t)); err == nil || !strings.Contains(err.Error(), "cannot be opened any more") {
+	if _, err := s.BringUp(testContext(t)); err == nil || !strings.Contains(err.Error(), "cannot be opened any more") {
 		t.Errorf("without recovery shares: %v", err)
 	}
 }
 
-func read(t *testing.T, s *Supervisor) (map[string]string, types.SecretAnswer, error) {
-	cl, done, err := s.Client(bounded(t), RolePath("superuser"))
+func read(t *testing.T, s *Supervisor) (map[string]string, types.SecretResponse, error) {
+	cl, done, err := s.Client(testContext(t), RolePath("superuser"))
 	if err != nil {
-		return nil, types.SecretAnswer{}, err
+		return nil, types.SecretResponse{}, err
 	}
 	defer done()
-	return cl.Get(bounded(t), "a/b", 0)
+	return cl.Get(testContext(t), "a/b", 0)
 }
 
-func TestAProgramThatFailsIsNamedWithItsLastWords(t *testing.T) {
+func TestStartErrorNamesProcessAndLogTail(t *testing.T) {
 	t.Parallel()
-	var w words
+	var w logRecorder
 	o := options(t, &w)
-	o.Binaries = fake(t, "echo the disk is full >&2; exit 3", "exec sleep 60")
+	o.BinDir = writeFakePrograms(t, "echo the disk is full >&2; exit 3", "exec sleep 60")
 	s := open(t, o)
-	_, err := s.BringUp(bounded(t))
+	_, err := s.BringUp(testContext(t))
 	if err == nil {
 		t.Fatal("it came up")
 	}
@@ -223,12 +223,12 @@ func TestAProgramThatFailsIsNamedWithItsLastWords(t *testing.T) {
 	}
 }
 
-func TestAProcessThatDoesNotStopIsKilledInAHurry(t *testing.T) {
+func TestForcedCloseKillsStuckProcess(t *testing.T) {
 	t.Parallel()
-	var w words
+	var w logRecorder
 	o := options(t, &w)
 	o.Peers, o.Keepers = 1, 1
-	o.Binaries = fake(t, "trap '' TERM; while :; do sleep 1; done", "exec sleep 60")
+	o.BinDir = writeFakePrograms(t, "trap '' TERM; while :; do sleep 1; done", "exec sleep 60")
 	s := open(t, o)
 	hurry := make(chan struct{})
 	close(hurry)
@@ -236,7 +236,7 @@ func TestAProcessThatDoesNotStopIsKilledInAHurry(t *testing.T) {
 	if err := s.Close(hurry); err != nil {
 		t.Fatal(err)
 	}
-	if took := time.Since(begin); took > process.StopPatience/2 {
+	if took := time.Since(begin); took > process.StopTimeout/2 {
 		t.Errorf("it took %s", took)
 	}
 	if state := s.Processes()[0].State; state != process.Killed && state != process.Stopped {
@@ -246,9 +246,9 @@ func TestAProcessThatDoesNotStopIsKilledInAHurry(t *testing.T) {
 
 func TestMissingProgramsAreNamed(t *testing.T) {
 	t.Parallel()
-	var w words
+	var w logRecorder
 	o := options(t, &w)
-	o.Binaries = t.TempDir()
+	o.BinDir = t.TempDir()
 	if _, err := Open(t.Context(), o); err == nil || !strings.Contains(err.Error(), "make build") {
 		t.Error(err)
 	}
@@ -259,7 +259,7 @@ func TestMissingProgramsAreNamed(t *testing.T) {
 
 func TestProcessesOfACrashedSupervisorAreEnded(t *testing.T) {
 	t.Parallel()
-	var w words
+	var w logRecorder
 	left, stranger := exec.Command("sleep", "600"), exec.Command("sleep", "600")
 	ended := make(chan struct{})
 	for _, c := range []*exec.Cmd{left, stranger} {
@@ -269,20 +269,20 @@ func TestProcessesOfACrashedSupervisorAreEnded(t *testing.T) {
 	}
 	t.Cleanup(func() { stranger.Process.Kill(); stranger.Wait() })
 	go func() { left.Wait(); close(ended) }()
-	h := &home{dir: t.TempDir()}
-	err := writeJSON(h.path(runFile), run{Processes: []runEntry{
+	h := &clusterDir{dir: t.TempDir()}
+	err := writeJSON(h.path(processListFile), processList{Processes: []processEntry{
 		{"nexus-1", left.Process.Pid, process.StartTime(left.Process.Pid)},
 		{"nexus-2", stranger.Process.Pid, "1"}, // another process has this number now
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := h.sweep(w.say); err != nil {
+	if err := h.stopOrphanedProcesses(w.logf); err != nil {
 		t.Fatal(err)
 	}
 	select {
 	case <-ended:
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		t.Fatal("the process that was left still runs")
 	}
 	if process.StartTime(stranger.Process.Pid) == "" {
@@ -293,16 +293,16 @@ func TestProcessesOfACrashedSupervisorAreEnded(t *testing.T) {
 	}
 }
 
-func TestHome(t *testing.T) {
+func TestClusterDir(t *testing.T) {
 	// Not parallel: another test could take the ports while the home is closed.
-	var w words
+	var w logRecorder
 	o := options(t, &w)
 	o.Peers = 5
-	h, err := openHome(o)
+	h, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s := h.shape; s.Peers != 5 || s.Keepers != 3 || !h.fresh || s.BasePort < 20000 {
+	if s := h.layout; s.Peers != 5 || s.Keepers != 3 || !h.isNew || s.BasePort < 20000 {
 		t.Errorf("%+v", s)
 	}
 	h.close()
@@ -311,25 +311,25 @@ func TestHome(t *testing.T) {
 	for _, change := range []func(*Options){func(o *Options) { o.Peers = 3 }, func(o *Options) { o.Keepers = 1 }, func(o *Options) { o.BasePort = 80 }} {
 		bad := o
 		change(&bad)
-		if _, err := openHome(bad); err == nil {
+		if _, err := openClusterDir(bad); err == nil {
 			t.Errorf("%+v was accepted", bad)
 		}
 	}
 	o.Peers = 0
-	o.BasePort, o.Passing = FreePorts, true
-	passing, err := openHome(o)
+	o.BasePort, o.TemporaryPorts = FreePorts, true
+	passing, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	passing.close()
-	o.BasePort, o.Passing = KeepPorts, false
-	again, err := openHome(o)
+	o.BasePort, o.TemporaryPorts = KeepPorts, false
+	again, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer again.close()
-	if again.shape.BasePort != h.shape.BasePort || again.shape.Peers != 5 || again.fresh {
-		t.Errorf("%+v", again.shape)
+	if again.layout.BasePort != h.layout.BasePort || again.layout.Peers != 5 || again.isNew {
+		t.Errorf("%+v", again.layout)
 	}
 }
 
@@ -338,12 +338,12 @@ func TestHome(t *testing.T) {
 func TestFreePortsAreGivenOnce(t *testing.T) {
 	given := map[string]bool{}
 	for range 50 {
-		h, err := openHome(options(t, new(words)))
+		h, err := openClusterDir(options(t, new(logRecorder)))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer h.close()
-		for _, p := range h.shape.ports() {
+		for _, p := range h.layout.ports() {
 			if given[p[0]] {
 				t.Fatalf("%s was given twice", p[0])
 			}
@@ -359,48 +359,48 @@ func TestTakenPortIsNamed(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	var w words
+	var w logRecorder
 	o := options(t, &w)
 	o.BasePort = l.Addr().(*net.TCPAddr).Port // the first port of the range is taken
-	_, err = openHome(o)
-	var taken *PortTakenError
-	if !errors.As(err, &taken) || taken.Address != l.Addr().String() || taken.Use != "the API of nexus-1" || !strings.Contains(err.Error(), "--base-port") {
+	_, err = openClusterDir(o)
+	var taken *PortInUseError
+	if !errors.As(err, &taken) || taken.Address != l.Addr().String() || taken.Purpose != "the API of nexus-1" || !strings.Contains(err.Error(), "--base-port") {
 		t.Error(err)
 	}
 }
 
-func TestSocketsOfALongDirectoryAreElsewhere(t *testing.T) {
+func TestSocketsMoveWhenDirPathIsTooLong(t *testing.T) {
 	// Not parallel: another test could take the ports while the home is closed.
-	var w words
+	var w logRecorder
 	o := options(t, &w)
 	o.Dir = filepath.Join(t.TempDir(), strings.Repeat("long", 30))
-	h, err := openHome(o)
+	h, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer os.RemoveAll(h.shape.Sockets)
+	defer os.RemoveAll(h.layout.SocketDir)
 	h.close()
-	if strings.HasPrefix(h.shape.Sockets, h.dir) || len(h.shape.Sockets) > maxSocketDir {
-		t.Error(h.shape.Sockets)
+	if strings.HasPrefix(h.layout.SocketDir, h.dir) || len(h.layout.SocketDir) > maxSocketDirLength {
+		t.Error(h.layout.SocketDir)
 	}
-	if info, err := os.Stat(h.shape.Sockets); err != nil || info.Mode().Perm() != 0o700 {
+	if info, err := os.Stat(h.layout.SocketDir); err != nil || info.Mode().Perm() != 0o700 {
 		t.Error(info, err)
 	}
 	o.BasePort = KeepPorts
-	again, err := openHome(o)
+	again, err := openClusterDir(o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer again.close()
-	if again.shape.Sockets != h.shape.Sockets {
-		t.Errorf("%s, then %s", h.shape.Sockets, again.shape.Sockets)
+	if again.layout.SocketDir != h.layout.SocketDir {
+		t.Errorf("%s, then %s", h.layout.SocketDir, again.layout.SocketDir)
 	}
 }
 
 func TestDefaultPortsAreThoseOfSPIKE(t *testing.T) {
 	t.Parallel()
-	s := Shape{Peers: 3, Keepers: 3, BasePort: DefaultBasePort}
-	if got := strings.Join(s.APIs(), " "); got != "https://127.0.0.1:8553 https://127.0.0.1:8563 https://127.0.0.1:8573" {
+	s := Layout{Peers: 3, Keepers: 3, BasePort: DefaultBasePort}
+	if got := strings.Join(s.APIURLs(), " "); got != "https://127.0.0.1:8553 https://127.0.0.1:8563 https://127.0.0.1:8573" {
 		t.Error(got)
 	}
 	seen := map[string]bool{}
@@ -417,16 +417,16 @@ func TestDefaultPortsAreThoseOfSPIKE(t *testing.T) {
 
 func TestDamagedDescriptionIsRefused(t *testing.T) {
 	t.Parallel()
-	var w words
+	var w logRecorder
 	o := options(t, &w)
 	if err := os.MkdirAll(o.Dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
 	for _, bad := range []string{"", "{", `{"format": 2}`} {
-		if err := os.WriteFile(filepath.Join(o.Dir, shapeFile), []byte(bad), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(o.Dir, layoutFile), []byte(bad), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := openHome(o); err == nil || !strings.Contains(err.Error(), shapeFile) {
+		if _, err := openClusterDir(o); err == nil || !strings.Contains(err.Error(), layoutFile) {
 			t.Errorf("%q: %v", bad, err)
 		}
 	}

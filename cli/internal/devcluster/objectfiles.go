@@ -22,26 +22,26 @@ import (
 // The files of a cluster with objects, relative to its directory.
 const (
 	objectsDir      = "objects"
-	authorityFile   = objectsDir + "/authority.pem"
-	certificateFile = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
+	caCertFile      = objectsDir + "/authority.pem"
+	certificateFile = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3URL port
 	keyFile         = objectsDir + "/key.pem"
-	profileFile     = objectsDir + "/aws-config"
+	awsConfigFile   = objectsDir + "/aws-config"
 	registeredFile  = objectsDir + "/registered" // present once the gateway's secrets were created
 )
 
-// Profile is the name of the AWS profile in ProfileFile.
-const Profile = "spike-dev"
+// AWSProfile is the name of the AWS profile in AWSConfigFile.
+const AWSProfile = "spike-dev"
 
-// ProfileFile returns the path of an AWS configuration that gets its credentials from spikectl.
-func (r *Remote) ProfileFile() string { return filepath.Join(r.dir, profileFile) }
+// AWSConfigFile returns the path of an AWS configuration that gets its credentials from spikectl.
+func (r *ControlClient) AWSConfigFile() string { return filepath.Join(r.dir, awsConfigFile) }
 
-// AuthorityFile returns the path of the certificate that S3 clients must trust.
-func (r *Remote) AuthorityFile() string { return filepath.Join(r.dir, authorityFile) }
+// CACertFile returns the path of the certificate that S3URL clients must trust.
+func (r *ControlClient) CACertFile() string { return filepath.Join(r.dir, caCertFile) }
 
-// prepareObjects writes the AWS profile, and creates the directories and certificates if needed.
-func (h *home) prepareObjects(spikectl string) error {
+// prepareGatewayFiles writes the AWS profile, and creates the directories and certificates if needed.
+func (h *clusterDir) prepareGatewayFiles(spikectl string) error {
 	dirs := []string{h.path(objectsDir), h.path(gatewayName)}
-	for _, store := range stores {
+	for _, store := range devBackends {
 		dirs = append(dirs, h.path("stores", store.name))
 	}
 	for _, dir := range dirs {
@@ -51,18 +51,18 @@ func (h *home) prepareObjects(spikectl string) error {
 	}
 	// The profile names no socket, so that each caller keeps its own identity.
 	profile := fmt.Appendf(nil, "[profile %s]\nregion = us-east-1\n"+
-		"credential_process = '%s' object credentials\n", Profile, strings.ReplaceAll(spikectl, "'", `'\''`))
-	if err := durable.Replace(h.path(profileFile), profile); err != nil {
+		"credential_process = '%s' object credentials\n", AWSProfile, strings.ReplaceAll(spikectl, "'", `'\''`))
+	if err := durable.Replace(h.path(awsConfigFile), profile); err != nil {
 		return err
 	}
-	if _, err := os.Stat(h.path(authorityFile)); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := os.Stat(h.path(caCertFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	return h.certify()
+	return h.createCertificates()
 }
 
-// keepStoreKey returns the secret key of a store, and creates it at the first call.
-func (h *home) keepStoreKey(store string) (string, error) {
+// ensureBackendKey returns the secret key of a store, and creates it at the first call.
+func (h *clusterDir) ensureBackendKey(store string) (string, error) {
 	name := h.path(objectsDir, store+".key")
 	key, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -72,9 +72,9 @@ func (h *home) keepStoreKey(store string) (string, error) {
 	return string(key), err
 }
 
-// certify creates an authority and one certificate for the loopback interface. It discards the
+// createCertificates creates an authority and one certificate for the loopback interface. It discards the
 // authority's key, so that a client that trusts the authority trusts no other host.
-func (h *home) certify() error {
+func (h *clusterDir) createCertificates() error {
 	signer, signerErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err := errors.Join(signerErr, keyErr); err != nil {
@@ -100,5 +100,5 @@ func (h *home) certify() error {
 	if err != nil {
 		return err
 	}
-	return write(authorityFile, "CERTIFICATE", authorityDER) // last, because it marks the set as whole
+	return write(caCertFile, "CERTIFICATE", authorityDER) // last, because it marks the set as whole
 }

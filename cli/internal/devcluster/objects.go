@@ -23,13 +23,13 @@ import (
 )
 
 const (
-	gatewayName = "gateway" // the name of the gateway's process and of its directory
-	storeAccess = "gateway" // the access key id at every store
-	idPrefix    = "spiffe://" + localcluster.TrustDomain
+	gatewayName        = "gateway" // the name of the gateway's process and of its directory
+	backendAccessKeyID = "gateway" // the access key id at every store
+	spiffeIDPrefix     = "spiffe://" + localcluster.TrustDomain
 )
 
-// stores are the S3 stores of a cluster with objects. Their places are invented.
-var stores = []struct{ name, provider, region, country string }{
+// devBackends are the S3URL stores of a cluster with objects. Their places are invented.
+var devBackends = []struct{ name, provider, region, country string }{
 	{"de-1", "alpha", "frankfurt", "DE"},
 	{"de-2", "beta", "berlin", "DE"},
 	{"ch-1", "gamma", "zurich", "CH"},
@@ -37,11 +37,11 @@ var stores = []struct{ name, provider, region, country string }{
 	{"us-1", "epsilon", "virginia", "US"},
 }
 
-// S3 returns the address of the gateway's S3 port.
-func (s Shape) S3() string { return "https://" + s.address(1, portS3) }
+// S3URL returns the address of the gateway's S3URL port.
+func (s Layout) S3URL() string { return "https://" + s.address(1, portS3) }
 
-// Control returns the address of the gateway's control port.
-func (s Shape) Control() string { return "https://" + s.address(1, portControl) }
+// GatewayAdminURL returns the address of the gateway's control port.
+func (s Layout) GatewayAdminURL() string { return "https://" + s.address(1, portGatewayAdmin) }
 
 // findProgram returns the path of a program in dir, or else in PATH.
 func findProgram(dir, name string) (string, error) {
@@ -54,62 +54,62 @@ func findProgram(dir, name string) (string, error) {
 		"build it with 'make gateway'", name, dir)
 }
 
-// planObjects prepares the files and the processes of the stores and the gateway.
-func (s *Supervisor) planObjects() error {
-	gatewayProgram, err := findProgram(s.options.Binaries, "spike-gateway")
+// planGateway prepares the files and the processes of the stores and the gateway.
+func (s *Supervisor) planGateway() error {
+	gatewayProgram, err := findProgram(s.options.BinDir, "spike-gateway")
 	if err != nil {
 		return err
 	}
-	storeProgram, err := findProgram(s.options.Binaries, "versitygw")
+	storeProgram, err := findProgram(s.options.BinDir, "versitygw")
 	if err != nil {
 		return err
 	}
-	if err := s.home.prepareObjects(filepath.Join(s.options.Binaries, "spikectl")); err != nil {
+	if err := s.dir.prepareGatewayFiles(filepath.Join(s.options.BinDir, "spikectl")); err != nil {
 		return err
 	}
-	certificate, key := s.home.path(certificateFile), s.home.path(keyFile)
-	for i, store := range stores {
-		password, err := s.home.keepStoreKey(store.name)
+	certificate, key := s.dir.path(certificateFile), s.dir.path(keyFile)
+	for i, store := range devBackends {
+		password, err := s.dir.ensureBackendKey(store.name)
 		if err != nil {
 			return err
 		}
-		address := s.shape.address(i+1, portStore)
+		address := s.layout.address(i+1, portBackend)
 		child := s.local.NewChild(storeProgram, store.name, address, "--port", address,
 			"--cert", certificate, "--key", key, "--keep-alive", "--quiet",
-			"posix", s.home.path("stores", store.name))
-		child.Env = append(child.Env, "ROOT_ACCESS_KEY_ID="+storeAccess, "ROOT_SECRET_ACCESS_KEY="+password)
-		s.stores = append(s.stores, child)
+			"posix", s.dir.path("stores", store.name))
+		child.Env = append(child.Env, "ROOT_ACCESS_KEY_ID="+backendAccessKeyID, "ROOT_SECRET_ACCESS_KEY="+password)
+		s.backends = append(s.backends, child)
 	}
 	socket, err := s.local.Authority.Add(identity.GatewayPath)
 	if err != nil {
 		return err
 	}
-	address := s.shape.address(1, portS3)
+	address := s.layout.address(1, portS3)
 	s.gateways = append(s.gateways, s.local.NewChild(gatewayProgram, gatewayName, address,
-		"--address", strings.Join(s.shape.APIs(), ","), "--trust-root", localcluster.TrustDomain,
-		"--socket", socket, "--data-dir", s.home.path(gatewayName),
-		"--listen", address, "--control-listen", s.shape.address(1, portControl),
+		"--address", strings.Join(s.layout.APIURLs(), ","), "--trust-root", localcluster.TrustDomain,
+		"--socket", socket, "--data-dir", s.dir.path(gatewayName),
+		"--listen", address, "--control-listen", s.layout.address(1, portGatewayAdmin),
 		"--tls-cert", certificate, "--tls-key", key))
 	return nil
 }
 
-// bringUpObjects starts the gateway last, because it needs its secrets and its stores at once.
-func (s *Supervisor) bringUpObjects(ctx context.Context) error {
-	s.options.Say("starting %d stores …", len(stores))
-	for _, store := range s.stores {
+// bringUpGateway starts the gateway last, because it needs its secrets and its stores at once.
+func (s *Supervisor) bringUpGateway(ctx context.Context) error {
+	s.options.Logf("starting %d stores …", len(devBackends))
+	for _, store := range s.backends {
 		if err := store.Start(); err != nil {
 			return err
 		}
 	}
-	if err := s.registerObjects(ctx); err != nil {
+	if err := s.writeGatewaySecrets(ctx); err != nil {
 		return fmt.Errorf("the gateway's secrets cannot be written: %w", err)
 	}
-	for _, store := range s.stores {
+	for _, store := range s.backends {
 		if err := awaitPort(ctx, store.Info()); err != nil {
 			return err
 		}
 	}
-	s.options.Say("waiting until the gateway has probed the stores …")
+	s.options.Logf("waiting until the gateway has probed the stores …")
 	socket, err := s.local.Authority.Add(RolePath("superuser"))
 	if err != nil {
 		return err
@@ -117,44 +117,44 @@ func (s *Supervisor) bringUpObjects(ctx context.Context) error {
 	if err := s.Start(gatewayName); err != nil {
 		return err
 	}
-	return awaitGateway(ctx, socket, s.Shape(), s.gateways[0].Info())
+	return awaitGateway(ctx, socket, s.Layout(), s.gateways[0].Info())
 }
 
-// registerObjects writes the gateway's policy and secrets. It creates secrets only until that has
+// writeGatewaySecrets writes the gateway's policy and secrets. It creates secrets only until that has
 // succeeded once, so that a store or a workload that the user has removed stays removed.
-func (s *Supervisor) registerObjects(ctx context.Context) error {
+func (s *Supervisor) writeGatewaySecrets(ctx context.Context) error {
 	cl, done, err := s.Client(ctx, RolePath("superuser"))
 	if err != nil {
 		return err
 	}
 	defer done()
 	_, err = cl.PutPolicy(ctx, types.Policy{Name: "dev-gateway",
-		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: idPrefix + identity.GatewayPath},
+		SPIFFEID:    secret.Pattern{Kind: secret.Exact, Text: spiffeIDPrefix + identity.GatewayPath},
 		Path:        secret.Pattern{Kind: secret.Prefix, Text: "objects/"},
 		Permissions: []string{"read", "list", "write"}}) // write includes deleting
 	if err != nil {
 		return err
 	}
-	authority, err := os.ReadFile(s.home.path(authorityFile))
+	authority, err := os.ReadFile(s.dir.path(caCertFile))
 	if err != nil {
 		return err
 	}
 	secrets := map[string]map[string]string{"objects/workloads/dev": {
-		"spiffeid": "exact:" + idPrefix + RolePath("superuser"), "tenant": "dev", "right": "own"}}
-	for i, store := range stores {
-		password, err := s.home.keepStoreKey(store.name)
+		"spiffeid": "exact:" + spiffeIDPrefix + RolePath("superuser"), "tenant": "dev", "right": "own"}}
+	for i, store := range devBackends {
+		password, err := s.dir.ensureBackendKey(store.name)
 		if err != nil {
 			return err
 		}
 		path := "objects/stores/" + store.name
-		secrets[path] = map[string]string{"endpoint": s.stores[i].Address,
-			"access": storeAccess, "secret": password, "authorities": string(authority),
+		secrets[path] = map[string]string{"endpoint": s.backends[i].Address,
+			"access": backendAccessKeyID, "secret": password, "authorities": string(authority),
 			"provider": store.provider, "region": store.region, "country": store.country}
-		if err := updateStore(ctx, cl, path, secrets[path]); err != nil {
+		if err := updateBackendSecret(ctx, cl, path, secrets[path]); err != nil {
 			return err
 		}
 	}
-	if _, err := os.Stat(s.home.path(registeredFile)); err == nil {
+	if _, err := os.Stat(s.dir.path(registeredFile)); err == nil {
 		return nil
 	}
 	for path, fields := range secrets {
@@ -163,12 +163,12 @@ func (s *Supervisor) registerObjects(ctx context.Context) error {
 			return err
 		}
 	}
-	return durable.Replace(s.home.path(registeredFile), nil)
+	return durable.Replace(s.dir.path(registeredFile), nil)
 }
 
-// updateStore writes the current endpoint and authority into the secret of a store. It keeps the
+// updateBackendSecret writes the current endpoint and authority into the secret of a store. It keeps the
 // fields that the gateway has added. A secret with another key is about a store of the user's.
-func updateStore(ctx context.Context, cl *client.Client, path string, want map[string]string) error {
+func updateBackendSecret(ctx context.Context, cl *client.Client, path string, want map[string]string) error {
 	have, answer, err := cl.Get(ctx, path, 0)
 	if secret.CodeOf(err) == secret.CodeNotFound {
 		return nil
@@ -196,7 +196,7 @@ func awaitPort(ctx context.Context, p process.Info) error {
 }
 
 // awaitGateway waits until the gateway listens on both ports, and has probed all stores.
-func awaitGateway(ctx context.Context, socket string, shape Shape, p process.Info) error {
+func awaitGateway(ctx context.Context, socket string, shape Layout, p process.Info) error {
 	if err := awaitPort(ctx, p); err != nil {
 		return err
 	}
@@ -206,14 +206,14 @@ func awaitGateway(ctx context.Context, socket string, shape Shape, p process.Inf
 		return err
 	}
 	defer source.Close()
-	cl := objects.NewClient([]string{shape.Control()}, source.Client(identity.Gateway(localcluster.TrustDomain)))
+	cl := objects.NewClient([]string{shape.GatewayAdminURL()}, source.Client(identity.AuthorizeGateway(localcluster.TrustDomain)))
 	defer cl.Close()
 	return localcluster.Poll(ctx, func() error {
 		status, err := cl.Status(ctx)
 		if err != nil {
-			return fmt.Errorf("the gateway gives no status: %w; its log is %s", secret.Reveal(err), p.Log)
+			return fmt.Errorf("the gateway gives no status: %w; its log is %s", secret.InternalCause(err), p.Log)
 		}
-		for _, store := range status.Stores {
+		for _, store := range status.Backends {
 			if store.State == "probing" {
 				return fmt.Errorf("the gateway still probes %s; its log is %s", store.Name, p.Log)
 			}
@@ -222,15 +222,15 @@ func awaitGateway(ctx context.Context, socket string, shape Shape, p process.Inf
 	})
 }
 
-// Await waits until a peer or the gateway serves, or until another process listens.
-func (r *Remote) Await(ctx context.Context, p process.Info) error {
+// AwaitProcess waits until a peer or the gateway serves, or until another process listens.
+func (r *ControlClient) AwaitProcess(ctx context.Context, p process.Info) error {
 	switch {
 	case strings.HasPrefix(p.Name, "nexus-"):
 		return r.AwaitPeer(ctx, p.Name)
 	case p.Name != gatewayName:
 		return awaitPort(ctx, p)
 	}
-	socket, shape, err := r.Socket(RolePath("superuser"))
+	socket, shape, err := r.IdentitySocket(RolePath("superuser"))
 	if err != nil {
 		return err
 	}

@@ -7,12 +7,12 @@ import (
 	"github.com/spike-ha/spike-ha/internal/localcluster"
 )
 
-// plan starts the authority, with the identities that the user added, and prepares the
+// planProcesses starts the authority, with the identities that the user added, and prepares the
 // processes.
-func (s *Supervisor) plan(ctx context.Context) (err error) {
-	shape := s.shape
-	s.local, err = localcluster.Open(ctx, localcluster.Options{Dir: s.home.dir, Sockets: shape.Sockets, Binaries: s.options.Binaries,
-		CAFile: s.home.path("development-authority.pem")})
+func (s *Supervisor) planProcesses(ctx context.Context) (err error) {
+	shape := s.layout
+	s.local, err = localcluster.Open(ctx, localcluster.Options{Dir: s.dir.dir, SocketDir: shape.SocketDir, BinDir: s.options.BinDir,
+		CAFile: s.dir.path("development-authority.pem")})
 	if err != nil {
 		return err
 	}
@@ -31,21 +31,21 @@ func (s *Supervisor) plan(ctx context.Context) (err error) {
 	var peers []localcluster.Peer
 	for i := 1; i <= shape.Peers; i++ {
 		peers = append(peers, localcluster.Peer{API: shape.address(i, portAPI), Metrics: shape.address(i, portMetrics),
-			DataDir: s.home.path("data", localcluster.PeerName(i-1)),
+			DataDir: s.dir.path("data", localcluster.PeerName(i-1)),
 			Args: []string{"--peer-listen", shape.address(i, portPeer), "--peers", strings.Join(links, ","),
-				"--archive", "file://" + s.home.path("archive"),
+				"--archive", "file://" + s.dir.path("archive"),
 				"--drain-grace", "0s"}}) // there is no load balancer that would need time
 	}
-	if err := s.local.Plan(keepers, peers); err != nil {
+	if err := s.local.CreateProcesses(keepers, peers); err != nil {
 		return err
 	}
-	if shape.Objects {
-		if err := s.planObjects(); err != nil {
+	if shape.WithGateway {
+		if err := s.planGateway(); err != nil {
 			return err
 		}
 	}
 	for _, c := range s.children() {
-		c.Changed, c.Died = s.record, s.mourn
+		c.OnChange, c.OnUnexpectedExit = s.saveProcessList, s.reportUnexpectedExit
 	}
 	return nil
 }

@@ -23,56 +23,56 @@ type Options struct {
 	Peers, Keepers int // 0: as in the directory, or 3 in a new one
 	// BasePort is the first port, or FreePorts or KeepPorts.
 	BasePort int
-	// Passing means that BasePort is for this run only. An existing directory keeps its recorded ports.
-	Passing bool
-	// Objects adds the S3 gateway and its stores to this run.
-	Objects bool
-	// Binaries is the directory of the programs nexus and keeper.
-	Binaries string
-	// Say prints a message for the user. It must be safe for concurrent use.
-	Say func(format string, args ...any)
+	// TemporaryPorts means that BasePort is for this run only. An existing directory keeps its recorded ports.
+	TemporaryPorts bool
+	// WithGateway adds the S3URL gateway and its stores to this run.
+	WithGateway bool
+	// BinDir is the directory of the programs nexus and keeper.
+	BinDir string
+	// Logf prints a message for the user. It must be safe for concurrent use.
+	Logf func(format string, args ...any)
 }
 
 // Supervisor runs one cluster. All methods are safe for concurrent use.
 type Supervisor struct {
-	options Options
-	home    *home
-	local   *localcluster.Cluster // nil if the authority did not start
-	control net.Listener
-	served  sync.WaitGroup // running requests of the control socket
+	options         Options
+	dir             *clusterDir
+	local           *localcluster.Cluster // nil if the authority did not start
+	controlListener net.Listener
+	controlRequests sync.WaitGroup // running requests of the control socket
 
-	// The processes of Options.Objects. Open sets them, and BringUp starts them.
-	stores, gateways []*process.Child
+	// The processes of Options.WithGateway. Open sets them, and BringUp starts them.
+	backends, gateways []*process.Child
 
-	mu       sync.Mutex // guards the fields below, and the files of shape and run
-	shape    Shape
-	closing  bool
-	rising   bool          // the cluster is starting, so the end of a process is an error
-	fell     chan struct{} // closed when the first process ends during the start
-	fall     string        // description of that end
-	downOnce sync.Once
-	down     chan struct{}
+	mu            sync.Mutex // guards the fields below, and the files of shape and run
+	layout        Layout
+	closing       bool
+	starting      bool          // the cluster is starting, so the end of a process is an error
+	startFailed   chan struct{} // closed when the first process ends during the start
+	startFailure  string        // description of that end
+	stopOnce      sync.Once
+	stopRequested chan struct{}
 }
 
 // Open locks the directory, and starts the authority, Keepers and peers. BringUp then waits
 // until the cluster serves.
 func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 	for _, name := range []string{"nexus", "keeper"} {
-		if _, err := os.Stat(filepath.Join(o.Binaries, name)); err != nil {
-			return nil, fmt.Errorf("the program %s is not next to spikectl (in %s): build all three with 'make build'", name, o.Binaries)
+		if _, err := os.Stat(filepath.Join(o.BinDir, name)); err != nil {
+			return nil, fmt.Errorf("the program %s is not next to spikectl (in %s): build all three with 'make build'", name, o.BinDir)
 		}
 	}
-	s := &Supervisor{options: o, fell: make(chan struct{}), rising: true, down: make(chan struct{})}
-	if s.home, err = openHome(o); err != nil {
+	s := &Supervisor{options: o, startFailed: make(chan struct{}), starting: true, stopRequested: make(chan struct{})}
+	if s.dir, err = openClusterDir(o); err != nil {
 		return nil, err
 	}
-	s.shape = s.home.shape
+	s.layout = s.dir.layout
 	defer func() {
 		if err != nil {
 			s.Close(nil)
 		}
 	}()
-	if err := s.plan(ctx); err != nil {
+	if err := s.planProcesses(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.serveControl(); err != nil {
@@ -86,10 +86,10 @@ func Open(ctx context.Context, o Options) (_ *Supervisor, err error) {
 
 // children returns all processes, peers first.
 func (s *Supervisor) children() []*process.Child {
-	return slices.Concat(s.local.Peers, s.local.Keepers, s.stores, s.gateways)
+	return slices.Concat(s.local.Peers, s.local.Keepers, s.backends, s.gateways)
 }
 
-func (s *Supervisor) find(name string) (*process.Child, error) {
+func (s *Supervisor) findProcess(name string) (*process.Child, error) {
 	var names []string
 	for _, c := range s.children() {
 		if c.Name == name {
@@ -102,7 +102,7 @@ func (s *Supervisor) find(name string) (*process.Child, error) {
 
 // Start starts a process. Start, Stop and Kill return when the process runs or has ended.
 func (s *Supervisor) Start(name string) error {
-	c, err := s.find(name)
+	c, err := s.findProcess(name)
 	if err != nil {
 		return err
 	}
@@ -116,7 +116,7 @@ func (s *Supervisor) Start(name string) error {
 }
 
 func (s *Supervisor) Stop(name string) error {
-	c, err := s.find(name)
+	c, err := s.findProcess(name)
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func (s *Supervisor) Stop(name string) error {
 }
 
 func (s *Supervisor) Kill(name string) error {
-	c, err := s.find(name)
+	c, err := s.findProcess(name)
 	if err != nil {
 		return err
 	}
@@ -139,11 +139,11 @@ func (s *Supervisor) Processes() (list []process.Info) {
 	return list
 }
 
-// Shape returns the description of the cluster.
-func (s *Supervisor) Shape() Shape {
+// Layout returns the description of the cluster.
+func (s *Supervisor) Layout() Layout {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.shape
+	return s.layout
 }
 
 // AddIdentity serves an identity and returns the address of its socket. The identity is served
@@ -155,11 +155,11 @@ func (s *Supervisor) AddIdentity(path string) (string, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slices.Contains(s.shape.Identities, path) {
+	if slices.Contains(s.layout.Identities, path) {
 		return socket, nil
 	}
-	s.shape.Identities = append(s.shape.Identities, path)
-	return socket, s.shape.save(s.home.dir)
+	s.layout.Identities = append(s.layout.Identities, path)
+	return socket, s.layout.save(s.dir.dir)
 }
 
 // Client returns a client with the identity at path. It asks the peers with these numbers (from
@@ -169,50 +169,50 @@ func (s *Supervisor) Client(ctx context.Context, path string, peers ...int) (_ *
 	if err != nil {
 		return nil, nil, err
 	}
-	return newClient(ctx, socket, s.Shape(), peers...)
+	return newClient(ctx, socket, s.Layout(), peers...)
 }
 
-func newClient(ctx context.Context, socket string, shape Shape, peers ...int) (_ *client.Client, done func(), err error) {
-	addresses := shape.APIs()
+func newClient(ctx context.Context, socket string, shape Layout, peers ...int) (_ *client.Client, done func(), err error) {
+	addresses := shape.APIURLs()
 	if len(peers) > 0 {
 		addresses = nil
 		for _, i := range peers {
-			addresses = append(addresses, shape.API(i))
+			addresses = append(addresses, shape.APIURL(i))
 		}
 	}
 	return localcluster.NewClient(ctx, socket, addresses)
 }
 
-// record saves the list of running processes, for the next supervisor after a crash.
-func (s *Supervisor) record() {
+// saveProcessList saves the list of running processes, for the next supervisor after a crash.
+func (s *Supervisor) saveProcessList() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := run{Supervisor: os.Getpid()}
+	r := processList{SupervisorPID: os.Getpid()}
 	for _, c := range s.children() {
-		if pid, start, ok := c.Running(); ok {
-			r.Processes = append(r.Processes, runEntry{c.Name, pid, start})
+		if pid, start, ok := c.PID(); ok {
+			r.Processes = append(r.Processes, processEntry{c.Name, pid, start})
 		}
 	}
-	if err := writeJSON(s.home.path(runFile), r); err != nil {
-		s.options.Say("%s cannot be written: %v", runFile, err)
+	if err := writeJSON(s.dir.path(processListFile), r); err != nil {
+		s.options.Logf("%s cannot be written: %v", processListFile, err)
 	}
 }
 
-// mourn reports a process that ended without a request to this supervisor.
-func (s *Supervisor) mourn(c *process.Child, how string) {
+// reportUnexpectedExit reports a process that ended without a request to this supervisor.
+func (s *Supervisor) reportUnexpectedExit(c *process.Child, how string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closing {
 		return
 	}
 	what := fmt.Sprintf("%s ended (%s); its log is %s", c.Name, how, c.LogFile)
-	if s.rising {
-		if s.fall == "" {
-			s.fall = what
-			if words := c.LastWords(); words != "" {
-				s.fall += ", which ends with:\n  " + words
+	if s.starting {
+		if s.startFailure == "" {
+			s.startFailure = what
+			if words := c.LastLogLine(); words != "" {
+				s.startFailure += ", which ends with:\n  " + words
 			}
-			close(s.fell)
+			close(s.startFailed)
 		}
 		return
 	}
@@ -220,12 +220,12 @@ func (s *Supervisor) mourn(c *process.Child, how string) {
 	if s.options.Dir != DefaultDir {
 		where = " --dir " + s.options.Dir
 	}
-	s.options.Say("%s\n  start it again: spikectl dev start %s%s", what, c.Name, where)
+	s.options.Logf("%s\n  start it again: spikectl dev start %s%s", what, c.Name, where)
 }
 
-// Down returns a channel that is closed when the control socket receives a request to stop the
+// StopRequested returns a channel that is closed when the control socket receives a request to stop the
 // cluster.
-func (s *Supervisor) Down() <-chan struct{} { return s.down }
+func (s *Supervisor) StopRequested() <-chan struct{} { return s.stopRequested }
 
 // Close stops everything: the gateway, the stores, the peers, the Keepers, the authority. So the
 // peers can hand over leadership and finish their requests while the others still serve them.
@@ -241,20 +241,20 @@ func (s *Supervisor) Close(hurry <-chan struct{}) error {
 	var errs []error
 	if s.local != nil {
 		// The gateway needs the stores and the peers to save its catalogue.
-		errs = append(errs, stopAll(s.gateways, hurry), stopAll(s.stores, hurry))
+		errs = append(errs, stopAll(s.gateways, hurry), stopAll(s.backends, hurry))
 		errs = append(errs, stopAll(s.local.Peers, hurry), stopAll(s.local.Keepers, hurry))
 	}
-	if s.control != nil {
-		s.control.Close()
-		s.served.Wait()
+	if s.controlListener != nil {
+		s.controlListener.Close()
+		s.controlRequests.Wait()
 	}
 	if s.local != nil {
 		s.local.Close()
 	}
-	if err := os.Remove(s.home.path(runFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := os.Remove(s.dir.path(processListFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		errs = append(errs, err)
 	}
-	s.home.close()
+	s.dir.close()
 	return errors.Join(errs...)
 }
 

@@ -15,32 +15,32 @@ import (
 	"time"
 )
 
-// DefaultPatience is the time that a program has to stop before it is killed for a new start.
-const DefaultPatience = 15 * time.Second
+// DefaultStopTimeout is the time that a program has to stop before it is killed for a new start.
+const DefaultStopTimeout = 15 * time.Second
 
 // Program is a program to run.
 type Program struct {
 	Command []string
 	// Environment has the variables that are added to those of this process.
 	Environment []string
-	// Changes delivers each next Environment. It may be nil.
-	Changes <-chan []string
-	// Signal tells the program of a change. If it is nil, a change restarts the program.
-	Signal os.Signal
-	// Patience is the time to stop before a restart. 0 means DefaultPatience.
-	Patience time.Duration
-	// Terminal says that a terminal sends its signals to this process and the program alike.
-	Terminal bool
+	// EnvUpdates delivers each next Environment. It may be nil.
+	EnvUpdates <-chan []string
+	// ReloadSignal tells the program of a change. If it is nil, a change restarts the program.
+	ReloadSignal os.Signal
+	// StopTimeout is the time to stop before a restart. 0 means DefaultStopTimeout.
+	StopTimeout time.Duration
+	// HasTerminal says that a terminal sends its signals to this process and the program alike.
+	HasTerminal bool
 }
 
-// forwarded are the signals that a program gets.
-var forwarded = []os.Signal{syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2}
+// forwardedSignals are the signals that a program gets.
+var forwardedSignals = []os.Signal{syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2}
 
 // Run runs the program until it ends by itself. It returns the exit status, which is 128 and the
 // number of the signal if a signal ended the program.
 func (p Program) Run() (status int, err error) {
 	signals := make(chan os.Signal, 16)
-	signal.Notify(signals, forwarded...)
+	signal.Notify(signals, forwardedSignals...)
 	defer signal.Stop(signals)
 	for environment := p.Environment; ; {
 		cmd := exec.Command(p.Command[0], p.Command[1:]...)
@@ -51,17 +51,17 @@ func (p Program) Run() (status int, err error) {
 		}
 		ended := make(chan error, 1)
 		go func() { ended <- cmd.Wait() }()
-		next, again, err := p.attend(cmd.Process, signals, ended)
+		next, again, err := p.supervise(cmd.Process, signals, ended)
 		if !again {
-			return statusOf(cmd, err)
+			return exitStatusOf(cmd, err)
 		}
 		environment = next
 	}
 }
 
-// attend passes signals on until the program has ended. If it was stopped because of a change, it has
+// supervise passes signals on until the program has ended. If it was stopped because of a change, it has
 // to start again with the next environment, which may be empty.
-func (p Program) attend(process *os.Process, signals <-chan os.Signal, ended <-chan error) (next []string, again bool, err error) {
+func (p Program) supervise(process *os.Process, signals <-chan os.Signal, ended <-chan error) (next []string, again bool, err error) {
 	var kill <-chan time.Time
 	asked := false // by a signal from outside to stop
 	for {
@@ -70,22 +70,22 @@ func (p Program) attend(process *os.Process, signals <-chan os.Signal, ended <-c
 			return next, kill != nil && !asked, err
 		case s := <-signals:
 			asked = asked || s == syscall.SIGTERM || s == syscall.SIGINT || s == syscall.SIGQUIT
-			if !p.Terminal || s != syscall.SIGINT && s != syscall.SIGQUIT {
+			if !p.HasTerminal || s != syscall.SIGINT && s != syscall.SIGQUIT {
 				_ = process.Signal(s) // it may have ended just now
 			}
-		case environment := <-p.Changes:
-			if p.Signal != nil {
-				_ = process.Signal(p.Signal)
+		case environment := <-p.EnvUpdates:
+			if p.ReloadSignal != nil {
+				_ = process.Signal(p.ReloadSignal)
 				continue
 			}
 			next = environment
 			if kill == nil {
 				_ = process.Signal(syscall.SIGTERM)
-				patience := p.Patience
-				if patience == 0 {
-					patience = DefaultPatience
+				timeout := p.StopTimeout
+				if timeout == 0 {
+					timeout = DefaultStopTimeout
 				}
-				kill = time.After(patience)
+				kill = time.After(timeout)
 			}
 		case <-kill:
 			_ = process.Kill()
@@ -93,7 +93,7 @@ func (p Program) attend(process *os.Process, signals <-chan os.Signal, ended <-c
 	}
 }
 
-func statusOf(cmd *exec.Cmd, err error) (int, error) {
+func exitStatusOf(cmd *exec.Cmd, err error) (int, error) {
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
 		return 0, fmt.Errorf("waiting for %s: %w", cmd.Path, err)

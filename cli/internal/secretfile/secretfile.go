@@ -1,5 +1,5 @@
 // Package secretfile reads and writes the files in which people keep secrets: manifests of
-// Kubernetes, JSON, YAML and properties of Spring, and .env.
+// Kubernetes, EncodeJSON, EncodeYAML and properties of Spring, and .env.
 //
 // It refuses what the usual readers of a format would read differently, and what a format cannot
 // hold. Its errors name keys, and never a value or a line of a file.
@@ -26,7 +26,7 @@ import (
 )
 
 // Parse reads a file. Its name tells the format: *.properties, *.env, .env, .env.*, *.json, *.yaml
-// and *.yml. Any other name, such as "-", means YAML, of which JSON is a part.
+// and *.yml. Any other name, such as "-", means EncodeYAML, of which EncodeJSON is a part.
 func Parse(name string, content []byte) (secret.Values, error) {
 	base := path.Base(name)
 	switch ext := path.Ext(base); {
@@ -41,32 +41,32 @@ func Parse(name string, content []byte) (secret.Values, error) {
 	return parseYAML(content)
 }
 
-// manifest is a Secret of Kubernetes. Other fields are ignored, and are lost.
-type manifest struct {
-	APIVersion string            `json:"apiVersion" yaml:"apiVersion"`
-	Kind       string            `json:"kind" yaml:"kind"`
-	Metadata   metadata          `json:"metadata" yaml:"metadata"`
-	Type       string            `json:"type" yaml:"type"`
-	Data       map[string]string `json:"data" yaml:"data"`
-	StringData map[string]string `json:"stringData" yaml:"stringData,omitempty"`
+// kubernetesSecret is a Secret of EncodeKubernetes. Other fields are ignored, and are lost.
+type kubernetesSecret struct {
+	APIVersion string             `json:"apiVersion" yaml:"apiVersion"`
+	Kind       string             `json:"kind" yaml:"kind"`
+	Metadata   kubernetesMetadata `json:"metadata" yaml:"metadata"`
+	Type       string             `json:"type" yaml:"type"`
+	Data       map[string]string  `json:"data" yaml:"data"`
+	StringData map[string]string  `json:"stringData" yaml:"stringData,omitempty"`
 }
 
-type metadata struct {
+type kubernetesMetadata struct {
 	Name string `json:"name" yaml:"name"`
 }
 
-var errManifest = errors.New("it is not a Secret of Kubernetes (kind: Secret) whose data is base64")
+var errNotKubernetesSecret = errors.New("it is not a Secret of Kubernetes (kind: Secret) whose data is base64")
 
-// values returns the data. As in Kubernetes, stringData overrides data.
-func (m manifest) values() (secret.Values, error) {
+// values returns the data. As in EncodeKubernetes, stringData overrides data.
+func (m kubernetesSecret) values() (secret.Values, error) {
 	if m.Kind != "Secret" {
-		return nil, errManifest
+		return nil, errNotKubernetesSecret
 	}
 	values := secret.Values{}
 	for key, text := range m.Data {
 		b, err := base64.StdEncoding.DecodeString(text)
 		if err != nil {
-			return nil, errManifest
+			return nil, errNotKubernetesSecret
 		}
 		values[key] = secret.Text(string(b))
 	}
@@ -83,9 +83,9 @@ func parseJSON(content []byte) (secret.Values, error) {
 	if err != nil || !version || !kind {
 		return values, err
 	}
-	var m manifest
+	var m kubernetesSecret
 	if json.Unmarshal(content, &m) != nil {
-		return nil, errManifest
+		return nil, errNotKubernetesSecret
 	}
 	return m.values()
 }
@@ -106,17 +106,17 @@ func parseYAML(content []byte) (secret.Values, error) {
 		named[n.Value] = named[n.Value] || i%2 == 0
 	}
 	if named["apiVersion"] && named["kind"] {
-		var m manifest
+		var m kubernetesSecret
 		if document.Decode(&m) != nil {
-			return nil, errManifest
+			return nil, errNotKubernetesSecret
 		}
 		return m.values()
 	}
 	values := secret.Values{}
-	return values, flatten(values, "", document.Content[0])
+	return values, flattenYAML(values, "", document.Content[0])
 }
 
-func flatten(values secret.Values, name string, n *yaml.Node) error {
+func flattenYAML(values secret.Values, name string, n *yaml.Node) error {
 	switch {
 	case n.Kind == yaml.MappingNode && (len(n.Content) > 0 || name == ""):
 		for i := 0; i < len(n.Content); i += 2 {
@@ -128,14 +128,14 @@ func flatten(values secret.Values, name string, n *yaml.Node) error {
 			if name != "" {
 				joined = name + "." + key.Value
 			}
-			if err := flatten(values, joined, n.Content[i+1]); err != nil {
+			if err := flattenYAML(values, joined, n.Content[i+1]); err != nil {
 				return err
 			}
 		}
 		return nil
 	case n.Kind == yaml.SequenceNode && len(n.Content) > 0:
 		for i, element := range n.Content {
-			if err := flatten(values, fmt.Sprintf("%s[%d]", name, i), element); err != nil {
+			if err := flattenYAML(values, fmt.Sprintf("%s[%d]", name, i), element); err != nil {
 				return err
 			}
 		}
@@ -146,7 +146,7 @@ func flatten(values secret.Values, name string, n *yaml.Node) error {
 	if _, twice := values[name]; twice {
 		return fmt.Errorf("it has %q twice", name)
 	}
-	value, err := scalar(n)
+	value, err := parseYAMLScalar(n)
 	if err != nil {
 		return fmt.Errorf("%q %w", name, err)
 	}
@@ -154,10 +154,10 @@ func flatten(values secret.Values, name string, n *yaml.Node) error {
 	return nil
 }
 
-// ambiguous are the texts that readers of YAML 1.1, such as Spring, take for something else.
-var ambiguous = regexp.MustCompile(`^(?i:y|yes|n|no|on|off|[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?)$`)
+// ambiguousYAMLScalar are the texts that readers of EncodeYAML 1.1, such as Spring, take for something else.
+var ambiguousYAMLScalar = regexp.MustCompile(`^(?i:y|yes|n|no|on|off|[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?)$`)
 
-func scalar(n *yaml.Node) (secret.Value, error) {
+func parseYAMLScalar(n *yaml.Node) (secret.Value, error) {
 	plain := n.Style&(yaml.SingleQuotedStyle|yaml.DoubleQuotedStyle|yaml.LiteralStyle|yaml.FoldedStyle) == 0
 	switch n.Tag {
 	case "!!binary":
@@ -169,7 +169,7 @@ func scalar(n *yaml.Node) (secret.Value, error) {
 	case "!!null":
 		return secret.JSON([]byte("null"))
 	case "!!str":
-		if !plain || !ambiguous.MatchString(n.Value) {
+		if !plain || !ambiguousYAMLScalar.MatchString(n.Value) {
 			return secret.Text(n.Value), nil
 		}
 	case "!!int", "!!float", "!!bool":
@@ -201,11 +201,11 @@ func parseProperties(content []byte) (secret.Values, error) {
 }
 
 var (
-	envEnd   = `(?:[ \t]+#[^\n]*|[ \t]*)(?:\n|\z)`
-	envBlank = regexp.MustCompile(`^[ \t]*(?:#[^\n]*)?\n`)
-	envEntry = regexp.MustCompile("^[ \\t]*(?:export[ \\t]+)?([A-Za-z_][A-Za-z0-9_]*)=(?:'([^']*)'|\"([^\"$`\\\\]*)\"|([^\\s'\"$`\\\\#](?:[^\\n'\"$`\\\\#]*[^\\s'\"$`\\\\#])?)?)" + envEnd)
-	envName  = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_]*)=`)
-	envBare  = regexp.MustCompile(`^[A-Za-z0-9_./:@%+,=-]*$`)
+	envLineEndPattern  = `(?:[ \t]+#[^\n]*|[ \t]*)(?:\n|\z)`
+	envBlankLineRegexp = regexp.MustCompile(`^[ \t]*(?:#[^\n]*)?\n`)
+	envEntryRegexp     = regexp.MustCompile("^[ \\t]*(?:export[ \\t]+)?([A-Za-z_][A-Za-z0-9_]*)=(?:'([^']*)'|\"([^\"$`\\\\]*)\"|([^\\s'\"$`\\\\#](?:[^\\n'\"$`\\\\#]*[^\\s'\"$`\\\\#])?)?)" + envLineEndPattern)
+	envNameRegexp      = regexp.MustCompile(`^[ \t]*(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_]*)=`)
+	envUnquotedRegexp  = regexp.MustCompile(`^[A-Za-z0-9_./:@%+,=-]*$`)
 )
 
 // parseEnv reads the part of the format that all libraries for .env files read alike: simple
@@ -214,13 +214,13 @@ func parseEnv(content string) (secret.Values, error) {
 	values := secret.Values{}
 	whole := strings.TrimPrefix(strings.ReplaceAll(content, "\r\n", "\n"), "\ufeff") + "\n"
 	for rest := whole; rest != ""; {
-		if blank := envBlank.FindString(rest); blank != "" {
+		if blank := envBlankLineRegexp.FindString(rest); blank != "" {
 			rest = rest[len(blank):]
 			continue
 		}
-		m := envEntry.FindStringSubmatch(rest)
-		if m == nil || !envSingle(m[2]) {
-			if m = envName.FindStringSubmatch(rest); m != nil {
+		m := envEntryRegexp.FindStringSubmatch(rest)
+		if m == nil || !canSingleQuote(m[2]) {
+			if m = envNameRegexp.FindStringSubmatch(rest); m != nil {
 				return nil, fmt.Errorf("%s has a value that programs read in different ways: put it in 'single quotes', without escapes", m[1])
 			}
 			return nil, fmt.Errorf("line %d is not written NAME=VALUE", strings.Count(whole[:len(whole)-len(rest)], "\n")+1)
@@ -234,25 +234,25 @@ func parseEnv(content string) (secret.Values, error) {
 	return values, nil
 }
 
-// envSingle reports whether all readers take a text in single quotes for itself. Some of them know
+// canSingleQuote reports whether all readers take a text in single quotes for itself. Some of them know
 // the escapes \\ and \'.
-func envSingle(text string) bool {
+func canSingleQuote(text string) bool {
 	return !strings.Contains(text, "'") && !strings.Contains(text, `\\`) && !strings.HasSuffix(text, `\`)
 }
 
-// Env returns the values as an .env file.
-func Env(values secret.Values) ([]byte, error) {
-	if err := noBytes(values, "an .env file"); err != nil {
+// EncodeEnv returns the values as an .env file.
+func EncodeEnv(values secret.Values) ([]byte, error) {
+	if err := rejectBinaryValues(values, "an .env file"); err != nil {
 		return nil, err
 	}
 	var b bytes.Buffer
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		text, quote := values[key].Text(), ""
-		switch name := envName.FindStringSubmatch(key + "="); {
+		switch name := envNameRegexp.FindStringSubmatch(key + "="); {
 		case name == nil || name[1] != key:
 			return nil, fmt.Errorf("%q cannot be the name of a variable", key)
-		case envBare.MatchString(text):
-		case envSingle(text) && !strings.Contains(text, "\r"):
+		case envUnquotedRegexp.MatchString(text):
+		case canSingleQuote(text) && !strings.Contains(text, "\r"):
 			quote = "'"
 		case !strings.ContainsAny(text, "\"$`\\!\r"):
 			quote = `"`
@@ -264,14 +264,14 @@ func Env(values secret.Values) ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// Properties returns the values as a properties file of Java.
-func Properties(values secret.Values) ([]byte, error) {
-	if err := noBytes(values, "a properties file"); err != nil {
+// EncodeProperties returns the values as a properties file of Java.
+func EncodeProperties(values secret.Values) ([]byte, error) {
+	if err := rejectBinaryValues(values, "a properties file"); err != nil {
 		return nil, err
 	}
 	var file []byte
 	for _, key := range slices.Sorted(maps.Keys(values)) {
-		line, ok := property(key, values[key].Text())
+		line, ok := encodeProperty(key, values[key].Text())
 		if !ok {
 			return nil, fmt.Errorf("%q has a character that a properties file cannot hold", key)
 		}
@@ -280,8 +280,8 @@ func Properties(values secret.Values) ([]byte, error) {
 	return file, nil
 }
 
-// property returns one line of a properties file, and whether it is read back as it was given.
-func property(key, text string) (line []byte, ok bool) {
+// encodeProperty returns one line of a properties file, and whether it is read back as it was given.
+func encodeProperty(key, text string) (line []byte, ok bool) {
 	p := properties.NewProperties()
 	p.DisableExpansion, p.WriteSeparator = true, "="
 	if _, _, err := p.Set(key, text); err != nil {
@@ -302,16 +302,16 @@ func property(key, text string) (line []byte, ok bool) {
 	return line, err == nil && maps.Equal(read.Texts(), map[string]string{key: text})
 }
 
-// YAML returns the values as a YAML mapping, which Spring reads, too.
-func YAML(values secret.Values) ([]byte, error) {
-	if err := noBytes(values, "a configuration"); err != nil {
+// EncodeYAML returns the values as a EncodeYAML mapping, which Spring reads, too.
+func EncodeYAML(values secret.Values) ([]byte, error) {
+	if err := rejectBinaryValues(values, "a configuration"); err != nil {
 		return nil, err
 	}
 	members := map[yamlKey]*yaml.Node{}
 	for key, value := range values {
 		members[yamlKey(key)] = &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Style: yaml.DoubleQuotedStyle, Value: value.Text()}
 		if !value.IsText() {
-			var document yaml.Node // JSON is YAML, and stays as it is
+			var document yaml.Node // JSON is EncodeYAML, and stays as it is
 			if err := yaml.Unmarshal(value.JSON(), &document); err != nil {
 				return nil, fmt.Errorf("%q cannot be written as YAML", key)
 			}
@@ -321,7 +321,7 @@ func YAML(values secret.Values) ([]byte, error) {
 	return marshalYAML(members)
 }
 
-// yamlKey is a key of a YAML mapping. The library quotes each key that needs it, except "<<".
+// yamlKey is a key of a EncodeYAML mapping. The library quotes each key that needs it, except "<<".
 // Without quotes, that key merges two mappings.
 type yamlKey string
 
@@ -333,9 +333,9 @@ func (k yamlKey) MarshalYAML() (any, error) {
 	return string(k), nil
 }
 
-// JSON returns the values as a JSON object.
-func JSON(values secret.Values) ([]byte, error) {
-	if err := noBytes(values, "a JSON object"); err != nil {
+// EncodeJSON returns the values as a EncodeJSON object.
+func EncodeJSON(values secret.Values) ([]byte, error) {
+	if err := rejectBinaryValues(values, "a JSON object"); err != nil {
 		return nil, err
 	}
 	raw, err := values.MarshalJSON()
@@ -347,27 +347,27 @@ func JSON(values secret.Values) ([]byte, error) {
 	return b.Bytes(), err
 }
 
-// noBytes returns an error if a value is binary.
-func noBytes(values secret.Values, what string) error {
-	if keys := values.Binary(); len(keys) > 0 {
+// rejectBinaryValues returns an error if a value is binary.
+func rejectBinaryValues(values secret.Values, what string) error {
+	if keys := values.BinaryKeys(); len(keys) > 0 {
 		return fmt.Errorf("%q is binary, which %s cannot hold", keys[0], what)
 	}
 	return nil
 }
 
 var (
-	kubernetesKey  = regexp.MustCompile(`^[-._a-zA-Z0-9]{1,253}$`)
-	kubernetesName = regexp.MustCompile(`^[a-z0-9]([-.a-z0-9]{0,251}[a-z0-9])?$`)
+	kubernetesKeyRegexp  = regexp.MustCompile(`^[-._a-zA-Z0-9]{1,253}$`)
+	kubernetesNameRegexp = regexp.MustCompile(`^[a-z0-9]([-.a-z0-9]{0,251}[a-z0-9])?$`)
 )
 
-// Kubernetes returns the values as the manifest of a Secret with this name.
-func Kubernetes(name string, values secret.Values) ([]byte, error) {
-	if !kubernetesName.MatchString(name) {
+// EncodeKubernetes returns the values as the manifest of a Secret with this name.
+func EncodeKubernetes(name string, values secret.Values) ([]byte, error) {
+	if !kubernetesNameRegexp.MatchString(name) {
 		return nil, fmt.Errorf("%q cannot be the name of a Secret in Kubernetes", name)
 	}
-	m := manifest{APIVersion: "v1", Kind: "Secret", Metadata: metadata{name}, Type: "Opaque", Data: map[string]string{}}
+	m := kubernetesSecret{APIVersion: "v1", Kind: "Secret", Metadata: kubernetesMetadata{name}, Type: "Opaque", Data: map[string]string{}}
 	for key, value := range values {
-		if !kubernetesKey.MatchString(key) {
+		if !kubernetesKeyRegexp.MatchString(key) {
 			return nil, fmt.Errorf("%q cannot be a key in Kubernetes", key)
 		}
 		m.Data[key] = base64.StdEncoding.EncodeToString(value.Bytes())

@@ -61,32 +61,32 @@ func TestRefused(t *testing.T) {
 func TestWrite(t *testing.T) {
 	t.Parallel()
 	secrets := secret.Values{"tls.key": secret.Text("k\n"), "tls.crt": secret.Bytes([]byte{0xff})}
-	if got, err := secretfile.Kubernetes("web", secrets); err != nil || string(got) != "apiVersion: v1\nkind: Secret\nmetadata:\n  name: web\ntype: kubernetes.io/tls\ndata:\n  tls.crt: /w==\n  tls.key: awo=\n" {
+	if got, err := secretfile.EncodeKubernetes("web", secrets); err != nil || string(got) != "apiVersion: v1\nkind: Secret\nmetadata:\n  name: web\ntype: kubernetes.io/tls\ndata:\n  tls.crt: /w==\n  tls.key: awo=\n" {
 		t.Errorf("%s%v", got, err)
 	}
-	if got, err := secretfile.JSON(secret.Values{"b": value(t, "[1.0]"), "a": secret.Text("<")}); err != nil || string(got) != "{\n  \"a\": \"<\",\n  \"b\": [\n    1.0\n  ]\n}\n" {
+	if got, err := secretfile.EncodeJSON(secret.Values{"b": value(t, "[1.0]"), "a": secret.Text("<")}); err != nil || string(got) != "{\n  \"a\": \"<\",\n  \"b\": [\n    1.0\n  ]\n}\n" {
 		t.Errorf("%s%v", got, err)
 	}
-	for name, write := range map[string]func(secret.Values) ([]byte, error){"env": secretfile.Env, "properties": secretfile.Properties, "yaml": secretfile.YAML, "json": secretfile.JSON} {
+	for name, write := range map[string]func(secret.Values) ([]byte, error){"env": secretfile.EncodeEnv, "properties": secretfile.EncodeProperties, "yaml": secretfile.EncodeYAML, "json": secretfile.EncodeJSON} {
 		if got, err := write(secrets); err == nil {
 			t.Errorf("%s holds binary values: %q", name, got)
 		}
 	}
 	for _, bad := range []secret.Values{{"a.b": secret.Text("x")}, {"A": secret.Text(`it's "quoted"`)}, {"A": secret.Text(`'$x`)}} {
-		if got, err := secretfile.Env(bad); err == nil {
+		if got, err := secretfile.EncodeEnv(bad); err == nil {
 			t.Errorf("%s", got)
 		}
 	}
 	for _, bad := range []string{"a", "b", "c"} {
 		values := secret.Texts(map[string]string{"a": "x", "b": "x", "c": "x", bad: "\ufffd"})
-		if _, err := secretfile.Properties(values); err == nil || !strings.HasPrefix(err.Error(), `"`+bad) {
+		if _, err := secretfile.EncodeProperties(values); err == nil || !strings.HasPrefix(err.Error(), `"`+bad) {
 			t.Errorf("%s is at fault: %v", bad, err)
 		}
 	}
-	if _, err := secretfile.Kubernetes("Web", secrets); err == nil {
+	if _, err := secretfile.EncodeKubernetes("Web", secrets); err == nil {
 		t.Error("a name that is none")
 	}
-	if _, err := secretfile.Kubernetes("web", secret.Values{"a b": secret.Text("")}); err == nil {
+	if _, err := secretfile.EncodeKubernetes("web", secret.Values{"a b": secret.Text("")}); err == nil {
 		t.Error("a key that is none")
 	}
 }
@@ -103,8 +103,8 @@ func FuzzWrite(f *testing.F) {
 			return
 		}
 		values := secret.Values{key: secret.Text(text), "Z": secret.Text("z")}
-		for name, write := range map[string]func(secret.Values) ([]byte, error){".env": secretfile.Env, "x.properties": secretfile.Properties, "x.yaml": secretfile.YAML, "x.json": secretfile.JSON,
-			"-": func(v secret.Values) ([]byte, error) { return secretfile.Kubernetes("x", v) }} {
+		for name, write := range map[string]func(secret.Values) ([]byte, error){".env": secretfile.EncodeEnv, "x.properties": secretfile.EncodeProperties, "x.yaml": secretfile.EncodeYAML, "x.json": secretfile.EncodeJSON,
+			"-": func(v secret.Values) ([]byte, error) { return secretfile.EncodeKubernetes("x", v) }} {
 			file, err := write(values)
 			if err != nil {
 				continue

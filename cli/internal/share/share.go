@@ -22,21 +22,21 @@ type Share struct {
 	Shard [32]byte `json:"shard"`
 }
 
-// Export is the answer to a request for all shares. It maps their numbers to the shares.
-type Export struct {
+// ExportResponse is the answer to a request for all shares. It maps their numbers to the shares.
+type ExportResponse struct {
 	Shards map[int]*[32]byte `json:"shards"`
 }
 
 var (
-	form     = regexp.MustCompile(`^spike:([0-9]{1,4}):([0-9a-f]{64})$`)
-	errNoOne = errors.New("this is not a recovery share: one is written spike:NUMBER:64 hexadecimal digits")
+	shareRegexp       = regexp.MustCompile(`^spike:([0-9]{1,4}):([0-9a-f]{64})$`)
+	errMalformedShare = errors.New("this is not a recovery share: one is written spike:NUMBER:64 hexadecimal digits")
 )
 
 // Parse reads a share. It ignores white space around it.
 func Parse(text string) (s Share, err error) {
-	parts := form.FindStringSubmatch(strings.TrimSpace(text))
+	parts := shareRegexp.FindStringSubmatch(strings.TrimSpace(text))
 	if parts == nil {
-		return s, errNoOne
+		return s, errMalformedShare
 	}
 	s.ID, _ = strconv.Atoi(parts[1])
 	hex.Decode(s.Shard[:], []byte(parts[2]))
@@ -45,22 +45,22 @@ func Parse(text string) (s Share, err error) {
 
 // Write writes one share into a file in dir, with mode 0600. If the file exists, Write replaces
 // it if anew is set, and otherwise returns an error. It wipes the share in memory.
-func Write(dir string, id int, shard *[32]byte, anew bool) (name string, err error) {
+func Write(dir string, id int, shard *[32]byte, overwrite bool) (name string, err error) {
 	if shard == nil { // the peer's answer had null
-		return "", errNoOne
+		return "", errMalformedShare
 	}
 	defer clear(shard[:])
 	name = filepath.Join(dir, fmt.Sprintf("spike.recovery.%d.txt", id))
 	line := fmt.Appendf(nil, "spike:%d:%x", id, shard[:])
 	defer clear(line)
-	if anew {
+	if overwrite {
 		return name, durable.Replace(name, line)
 	}
 	return name, durable.Create(name, line)
 }
 
-// Files returns the files of shares in dir. If dir does not exist, there are none.
-func Files(dir string) ([]string, error) {
+// ListFiles returns the files of shares in dir. If dir does not exist, there are none.
+func ListFiles(dir string) ([]string, error) {
 	names, err := fs.Glob(os.DirFS(dir), "spike.recovery.*.txt") // dir itself is no pattern
 	for i, name := range names {
 		names[i] = filepath.Join(dir, name)

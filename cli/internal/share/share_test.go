@@ -40,10 +40,10 @@ func TestWrittenSharesAreRead(t *testing.T) {
 	if _, err := Write(dir, 4, nil, true); err == nil {
 		t.Error("no share was written")
 	}
-	if files, err := Files(dir); err != nil || len(files) != 3 {
+	if files, err := ListFiles(dir); err != nil || len(files) != 3 {
 		t.Errorf("%v, %v", files, err)
 	}
-	if files, err := Files(dir + "/none"); err != nil || len(files) != 0 {
+	if files, err := ListFiles(dir + "/none"); err != nil || len(files) != 0 {
 		t.Errorf("%v, %v", files, err)
 	}
 }
@@ -57,7 +57,7 @@ func FuzzParse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		s, err := Parse(text)
 		switch {
-		case err != nil && (err != errNoOne || s != Share{}):
+		case err != nil && (err != errMalformedShare || s != Share{}):
 			t.Fatalf("%v, %v", s, err)
 		case err == nil && !strings.HasPrefix(strings.TrimSpace(text), "spike:"):
 			t.Fatalf("%q is taken for a share", text)
@@ -69,9 +69,9 @@ func FuzzParse(f *testing.F) {
 // when it is on the disk.
 func TestWrittenSharesAreDurable(t *testing.T) {
 	t.Parallel()
-	for file, anew := range map[string]bool{"spike.recovery.1.txt": false, ".new-*": true} {
-		durabletest.Check(t, func(dir string) func() error {
-			return func() error { _, err := Write(dir, 1, &[32]byte{1}, anew); return err }
+	for file, overwrite := range map[string]bool{"spike.recovery.1.txt": false, ".new-*": true} {
+		durabletest.CheckFsyncs(t, func(dir string) func() error {
+			return func() error { _, err := Write(dir, 1, &[32]byte{1}, overwrite); return err }
 		}, file, ".")
 	}
 }

@@ -21,13 +21,13 @@ const (
 	// PeerBehind: this peer leads. Another peer answers, but lacks what the cluster writes, because
 	// its link or its disk is too slow.
 	PeerBehind Kind = "peer-behind"
-	// PeerApart: another voter was recovered into a cluster of its own, while this peer's cluster
+	// PeerSplitBrain: another voter was recovered into a cluster of its own, while this peer's cluster
 	// continued to serve.
-	PeerApart Kind = "peer-apart"
+	PeerSplitBrain Kind = "peer-apart"
 )
 
 // Kinds lists all kinds of alarms.
-var Kinds = []Kind{SnapshotLoop, DiskStalls, PeerBehind, PeerApart}
+var Kinds = []Kind{SnapshotLoop, DiskStalls, PeerBehind, PeerSplitBrain}
 
 // Alarm is a lasting condition at this peer that needs an operator. It ends by itself when its
 // cause ends.
@@ -41,33 +41,33 @@ type Alarm struct {
 type Set struct {
 	log *slog.Logger
 
-	mu sync.Mutex // guards on
-	on map[Kind]Alarm
+	mu     sync.Mutex // guards on
+	active map[Kind]Alarm
 }
 
 // NewSet returns a set without an alarm.
 func NewSet(log *slog.Logger) *Set {
-	return &Set{log: log, on: make(map[Kind]Alarm)}
+	return &Set{log: log, active: make(map[Kind]Alarm)}
 }
 
 // Raise raises an alarm, or updates its detail. It logs only the first time.
 func (a *Set) Raise(kind Kind, detail string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	old, on := a.on[kind]
+	old, on := a.active[kind]
 	if !on {
 		old.Since = time.Now()
 		a.log.Warn("alarm", "kind", string(kind), "detail", detail)
 	}
-	a.on[kind] = Alarm{kind, detail, old.Since}
+	a.active[kind] = Alarm{kind, detail, old.Since}
 }
 
 // Clear ends an alarm.
 func (a *Set) Clear(kind Kind) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if _, on := a.on[kind]; on {
-		delete(a.on, kind)
+	if _, on := a.active[kind]; on {
+		delete(a.active, kind)
 		a.log.Info("the alarm is over", "kind", string(kind))
 	}
 }
@@ -77,7 +77,7 @@ func (a *Set) List() []Alarm {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	var list []Alarm
-	for _, x := range a.on {
+	for _, x := range a.active {
 		list = append(list, x)
 	}
 	sort.Slice(list, func(i, j int) bool { return list[i].Kind < list[j].Kind })

@@ -8,13 +8,13 @@ import (
 	"time"
 )
 
-// headStart is the time that an address has before the next one is tried as well.
-const headStart = 100 * time.Millisecond
+// dialFallbackDelay is the time that an address has before the next one is tried as well.
+const dialFallbackDelay = 100 * time.Millisecond
 
 // dial connects to the peer id at the first address that answers. The error has the result of each
 // address.
-func (p *Port) dial(ctx context.Context, id, alpn string) (*Conn, error) {
-	list := p.directory.Places(id)
+func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
+	list := p.directory.Addresses(id)
 	if len(list) == 0 {
 		return nil, fmt.Errorf("%w: %s", ErrUnknownPeer, id)
 	}
@@ -36,7 +36,7 @@ func (p *Port) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 			c, err := p.dialAt(ctx, id, address, alpn)
 			if err == nil && alpn == alpnRaft {
 				end := context.AfterFunc(ctx, func() { _ = c.Close() })
-				err = p.introduce(c)
+				err = p.sendHello(c)
 				if !end() && err == nil {
 					err = ctx.Err()
 				}
@@ -52,7 +52,7 @@ func (p *Port) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 	for {
 		var next <-chan time.Time
 		if started < len(list) {
-			next = time.After(headStart)
+			next = time.After(dialFallbackDelay)
 		}
 		select {
 		case <-next:
@@ -62,7 +62,7 @@ func (p *Port) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 			under--
 			if r.err == nil {
 				if alpn == alpnRaft { // the peer has confirmed that it belongs to this cluster
-					p.directory.Found(id, r.address)
+					p.directory.RecordAddress(id, r.address)
 				}
 				go func() { // waits for the other attempts, which ctx ends
 					for range under {
@@ -84,42 +84,42 @@ func (p *Port) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 	}
 }
 
-// FindAt returns nil when the peer id answers at the address, and belongs to this cluster.
-func (p *Port) FindAt(ctx context.Context, id, address string) error {
+// ProbeAddress returns nil when the peer id answers at the address, and belongs to this cluster.
+func (p *Mux) ProbeAddress(ctx context.Context, id, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, p.DialTimeout)
 	defer cancel()
 	c, err := p.dialAt(ctx, id, address, alpnRaft)
 	if err == nil {
-		err = p.introduce(c)
+		err = p.sendHello(c)
 		_ = c.Close()
 	}
 	return err
 }
 
 // dialAt connects to the peer id at the address. It refuses any other peer.
-func (p *Port) dialAt(ctx context.Context, id, address, alpn string) (*Conn, error) {
+func (p *Mux) dialAt(ctx context.Context, id, address, alpn string) (*Conn, error) {
 	conn, err := p.DialTCP(ctx, "tcp", address)
 	if err != nil {
 		return nil, err
 	}
-	setStale(conn, p.Stale)
+	setTCPUserTimeout(conn, p.TCPUserTimeout)
 	if alpn == alpnRaft {
-		conn = &movingConn{Conn: conn}
+		conn = &idleTimeoutConn{Conn: conn}
 	}
-	t := tls.Client(conn, hardened(p.Security.Client(id), alpn))
+	t := tls.Client(conn, hardenTLS(p.Security.ClientTLS(id), alpn))
 	fail := func(err error) (*Conn, error) {
 		_ = conn.Close()
 		return nil, fmt.Errorf("peer %s at %s: %w", id, address, err)
 	}
 	if err := t.HandshakeContext(ctx); err != nil {
 		// This id is not verified, so it may only select the error.
-		if got, whoErr := p.Security.Peer(t.ConnectionState()); whoErr == nil && got != id {
+		if got, whoErr := p.Security.PeerID(t.ConnectionState()); whoErr == nil && got != id {
 			err = fmt.Errorf("%w: %w", ErrWrongPeer, err)
 		}
 		return fail(err)
 	}
 	state := t.ConnectionState()
-	got, err := p.Security.Peer(state)
+	got, err := p.Security.PeerID(state)
 	if err != nil {
 		return fail(fmt.Errorf("%w: %w", ErrWrongPeer, err))
 	}
@@ -129,5 +129,5 @@ func (p *Port) dialAt(ctx context.Context, id, address, alpn string) (*Conn, err
 	if state.NegotiatedProtocol != alpn {
 		return fail(fmt.Errorf("it does not speak %s", alpn))
 	}
-	return p.adopt(t, id, false)
+	return p.trackConn(t, id, false)
 }

@@ -22,9 +22,9 @@ var (
 	// ErrTooLarge: a request or its answer is larger than the limit, and a retry does not help. Only a
 	// request that is too large has certainly done nothing.
 	ErrTooLarge = errors.New("larger than the limit")
-	// ErrSilentPeer: the voter that should lead does not answer, or lacks entries of the log. The
+	// ErrTransferTargetNotReady: the voter that should lead does not answer, or lacks entries of the log. The
 	// leader stays the same.
-	ErrSilentPeer = errors.New("the voter that is to lead does not answer, or lags; leadership stays where it is")
+	ErrTransferTargetNotReady = errors.New("the voter that is to lead does not answer, or lags; leadership stays where it is")
 	// ErrUnknownPeer: no member has this id.
 	ErrUnknownPeer = errors.New("no such peer in this cluster")
 	// ErrStopped: this peer has been shut down. The proposal was certainly not proposed.

@@ -24,14 +24,14 @@ var helloMagic = []byte("SPKR")
 
 const (
 	helloOK byte = iota
-	helloForeign
-	helloNotYou
-	helloNotMe
+	helloForeignCluster
+	helloWrongSender
+	helloWrongRecipient
 	helloNotReady
-	helloBad
+	helloMalformed
 )
 
-var errHello = errors.New("malformed hello")
+var errMalformedHello = errors.New("malformed hello")
 
 type hello struct {
 	cluster     [16]byte
@@ -54,7 +54,7 @@ func readHello(r io.Reader) (h hello, err error) {
 		return h, err
 	}
 	if !bytes.Equal(head[:4], helloMagic) || head[4] != helloVersion {
-		return h, errHello
+		return h, errMalformedHello
 	}
 	copy(h.cluster[:], head[5:])
 	h.incarnation = binary.BigEndian.Uint64(head[21:])
@@ -63,8 +63,8 @@ func readHello(r io.Reader) (h hello, err error) {
 		if err == nil {
 			_, err = io.ReadFull(r, n[:])
 		}
-		if err == nil && (n[0] == 0 || n[0] > MaxID) {
-			err = errHello
+		if err == nil && (n[0] == 0 || n[0] > MaxIDLen) {
+			err = errMalformedHello
 		}
 		if err != nil {
 			return ""
@@ -78,24 +78,24 @@ func readHello(r io.Reader) (h hello, err error) {
 	return h, err
 }
 
-// greet reads the hello on an accepted connection, and answers it.
-func (p *Port) greet(c *Conn) error {
+// acceptHello reads the hello on an accepted connection, and answers it.
+func (p *Mux) acceptHello(c *Conn) error {
 	h, err := readHello(c)
 	if err != nil {
-		_, _ = c.Write([]byte{helloBad})
+		_, _ = c.Write([]byte{helloMalformed})
 		return err
 	}
 	id, inc, ok := p.directory.Identity()
 	code, why := helloOK, error(nil)
 	switch {
 	case h.from != c.id:
-		code, why = helloNotYou, fmt.Errorf("%w: it says it is %q", ErrWrongPeer, h.from)
+		code, why = helloWrongSender, fmt.Errorf("%w: it says it is %q", ErrWrongPeer, h.from)
 	case h.to != p.ID:
-		code, why = helloNotMe, fmt.Errorf("%w: it wants %q", ErrWrongPeer, h.to)
-	case !ok || !p.directory.RaftRuns():
+		code, why = helloWrongRecipient, fmt.Errorf("%w: it wants %q", ErrWrongPeer, h.to)
+	case !ok || !p.directory.IsRaftRunning():
 		code, why = helloNotReady, ErrNotReady
 	case h.cluster != id || h.incarnation != inc:
-		code, why = helloForeign, fmt.Errorf("%w: it is of cluster %x incarnation %d, this peer of %x incarnation %d",
+		code, why = helloForeignCluster, fmt.Errorf("%w: it is of cluster %x incarnation %d, this peer of %x incarnation %d",
 			ErrForeignData, h.cluster, h.incarnation, id, inc)
 	}
 	if _, err := c.Write([]byte{code}); err != nil {
@@ -104,8 +104,8 @@ func (p *Port) greet(c *Conn) error {
 	return why
 }
 
-// introduce sends the hello on a connection that this peer dialled.
-func (p *Port) introduce(c *Conn) error {
+// sendHello sends the hello on a connection that this peer dialled.
+func (p *Mux) sendHello(c *Conn) error {
 	cluster, inc, _ := p.directory.Identity()
 	_ = c.SetDeadline(time.Now().Add(p.DialTimeout))
 	if _, err := c.Write(hello{cluster, inc, p.ID, c.id}.encode()); err != nil {
@@ -116,19 +116,19 @@ func (p *Port) introduce(c *Conn) error {
 		return err
 	}
 	c.mu.Lock()
-	c.answered = false
+	c.isBetweenRequests = false
 	c.mu.Unlock()
 	_ = c.SetDeadline(time.Time{})
 	switch code[0] {
 	case helloOK:
 		return nil
-	case helloForeign:
+	case helloForeignCluster:
 		return fmt.Errorf("%w: it belongs to another cluster or incarnation", ErrForeignData)
-	case helloNotYou, helloNotMe:
+	case helloWrongSender, helloWrongRecipient:
 		return ErrWrongPeer
 	case helloNotReady:
 		return ErrNotReady
 	default:
-		return errHello
+		return errMalformedHello
 	}
 }

@@ -8,29 +8,29 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Stream is the part of the port that the Raft library uses. The library's "addresses" are server
+// RaftStream is the part of the port that the Raft library uses. The library's "addresses" are server
 // ids, so it dials, pools and checks connections by the id of the peer. The port looks up the real
 // address at each dial. Votes are also recorded by id, and stay valid when an address changes.
-type Stream struct {
-	*handOff
-	port *Port
+type RaftStream struct {
+	*chanListener
+	mux *Mux
 }
 
-// Raft returns the stream with which the library's transport accepts and dials.
-func (p *Port) Raft() Stream { return Stream{p.raft, p} }
+// RaftStream returns the stream with which the library's transport accepts and dials.
+func (p *Mux) RaftStream() RaftStream { return RaftStream{p.raft, p} }
 
 // ServerAddr implements raft.ServerAddressProvider. It makes the library use ids as addresses.
-func (s Stream) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+func (s RaftStream) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	return raft.ServerAddress(id), nil
 }
 
 // Dial implements raft.StreamLayer.
-func (s Stream) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	if !s.port.directory.RaftRuns() {
+func (s RaftStream) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	if !s.mux.directory.IsRaftRunning() {
 		return nil, ErrNotReady
 	}
 	// An unreachable peer must not delay a heartbeat for the whole RPC timeout.
-	ctx, cancel := context.WithTimeout(s.port.dialling, min(timeout, s.port.DialTimeout))
+	ctx, cancel := context.WithTimeout(s.mux.dialCtx, min(timeout, s.mux.DialTimeout))
 	defer cancel()
-	return asConn(s.port.dial(ctx, string(address), alpnRaft))
+	return asConn(s.mux.dial(ctx, string(address), alpnRaft))
 }

@@ -31,10 +31,10 @@ func unacked(c net.Conn) int {
 	return n
 }
 
-// setStale makes the system end a connection when the other side has not acknowledged data for d.
+// setTCPUserTimeout makes the system end a connection when the other side has not acknowledged data for d.
 // Without it, a connection that survived a partition recovers only with TCP's own retransmissions,
 // whose intervals grow.
-func setStale(c net.Conn, d time.Duration) {
+func setTCPUserTimeout(c net.Conn, d time.Duration) {
 	sc, ok := c.(syscall.Conn)
 	if !ok {
 		return

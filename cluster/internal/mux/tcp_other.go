@@ -7,6 +7,6 @@ import (
 	"time"
 )
 
-func setStale(net.Conn, time.Duration) {}
+func setTCPUserTimeout(net.Conn, time.Duration) {}
 
 func unacked(net.Conn) int { return -1 }

@@ -20,12 +20,12 @@ const envelopeFormat = 1
 const MaxCommands = 256
 
 var (
-	errEnvelopeFormat = errors.New("unknown format of log entry")
-	errEnvelope       = errors.New("malformed log entry")
+	errEnvelopeFormat    = errors.New("unknown format of log entry")
+	errMalformedEnvelope = errors.New("malformed log entry")
 )
 
-// Envelope returns the data of an entry with these commands.
-func Envelope(commands [][]byte) []byte {
+// EncodeCommands returns the data of an entry with these commands.
+func EncodeCommands(commands [][]byte) []byte {
 	n := 1 + binary.MaxVarintLen64
 	for _, c := range commands {
 		n += binary.MaxVarintLen32 + len(c)
@@ -40,44 +40,44 @@ func Envelope(commands [][]byte) []byte {
 	return b
 }
 
-// Commands returns the commands of an entry, as slices into its data.
-func Commands(b []byte) ([][]byte, error) {
+// DecodeCommands returns the commands of an entry, as slices into its data.
+func DecodeCommands(b []byte) ([][]byte, error) {
 	if len(b) == 0 {
-		return nil, fmt.Errorf("%w: empty", errEnvelope)
+		return nil, fmt.Errorf("%w: empty", errMalformedEnvelope)
 	}
 	if b[0] != envelopeFormat {
 		return nil, fmt.Errorf("%w: %d", errEnvelopeFormat, b[0])
 	}
 	b = b[1:]
-	count, b, err := shortUvarint(b)
+	count, b, err := readCanonicalUvarint(b)
 	if err != nil {
 		return nil, err
 	}
 	if count == 0 || count > MaxCommands {
-		return nil, fmt.Errorf("%w: %d commands", errEnvelope, count)
+		return nil, fmt.Errorf("%w: %d commands", errMalformedEnvelope, count)
 	}
 	commands := make([][]byte, 0, count)
 	for range count {
 		var n uint64
-		if n, b, err = shortUvarint(b); err != nil {
+		if n, b, err = readCanonicalUvarint(b); err != nil {
 			return nil, err
 		}
 		if n > uint64(len(b)) {
-			return nil, fmt.Errorf("%w: command of %d bytes in the last %d", errEnvelope, n, len(b))
+			return nil, fmt.Errorf("%w: command of %d bytes in the last %d", errMalformedEnvelope, n, len(b))
 		}
 		commands = append(commands, b[:n:n])
 		b = b[n:]
 	}
 	if len(b) != 0 {
-		return nil, fmt.Errorf("%w: %d bytes too many", errEnvelope, len(b))
+		return nil, fmt.Errorf("%w: %d bytes too many", errMalformedEnvelope, len(b))
 	}
 	return commands, nil
 }
 
-func shortUvarint(b []byte) (uint64, []byte, error) {
+func readCanonicalUvarint(b []byte) (uint64, []byte, error) {
 	v, n := binary.Uvarint(b)
 	if n <= 0 || n > 1 && b[n-1] == 0 {
-		return 0, nil, fmt.Errorf("%w: bad number", errEnvelope)
+		return 0, nil, fmt.Errorf("%w: bad number", errMalformedEnvelope)
 	}
 	return v, b[n:], nil
 }

@@ -18,34 +18,34 @@ import (
 // formatted.
 func New(l *slog.Logger) hclog.Logger {
 	il := hclog.NewInterceptLogger(&hclog.LoggerOptions{Output: io.Discard, Level: hclog.Off})
-	il.RegisterSink(&slogSink{l: l, now: time.Now, said: map[string]*said{}})
+	il.RegisterSink(&slogSink{logger: l, now: time.Now, recent: map[string]*recentMessage{}})
 	return il
 }
 
-// sayAgain is how often the same problem with the same peer is logged. The library retries several
+// repeatInterval is how often the same problem with the same peer is logged. The library retries several
 // times a second, and logs each attempt.
-const sayAgain = time.Minute
+const repeatInterval = time.Minute
 
 // slogSink is safe for concurrent use.
 type slogSink struct {
-	l   *slog.Logger
-	now func() time.Time
+	logger *slog.Logger
+	now    func() time.Time
 
-	mu   sync.Mutex // guards the fields below
-	said map[string]*said
+	mu     sync.Mutex // guards the fields below
+	recent map[string]*recentMessage
 }
 
-type said struct {
-	at    time.Time
-	since int // messages dropped since the last one that was logged
+type recentMessage struct {
+	loggedAt   time.Time
+	suppressed int // messages dropped since the last one that was logged
 }
 
-// maxSaid limits the number of messages that are remembered.
-const maxSaid = 256
+// maxRecentMessages limits the number of messages that are remembered.
+const maxRecentMessages = 256
 
-// repeated reports whether to drop msg, because it was logged for the same peer less than sayAgain
+// shouldSuppress reports whether to drop msg, because it was logged for the same peer less than repeatInterval
 // ago. Otherwise, count is the number of messages that were dropped since then.
-func (s *slogSink) repeated(msg string, args []any) (out bool, count int) {
+func (s *slogSink) shouldSuppress(msg string, args []any) (out bool, count int) {
 	key := ""
 	for i := 0; i+1 < len(args); i += 2 {
 		if args[i] == "peer" || args[i] == "target" {
@@ -58,18 +58,18 @@ func (s *slogSink) repeated(msg string, args []any) (out bool, count int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := s.now()
-	last := s.said[key]
-	if last != nil && now.Sub(last.at) < sayAgain {
-		last.since++
+	last := s.recent[key]
+	if last != nil && now.Sub(last.loggedAt) < repeatInterval {
+		last.suppressed++
 		return true, 0
 	}
 	if last != nil {
-		count = last.since
+		count = last.suppressed
 	}
-	if len(s.said) >= maxSaid {
-		clear(s.said)
+	if len(s.recent) >= maxRecentMessages {
+		clear(s.recent)
 	}
-	s.said[key] = &said{at: now}
+	s.recent[key] = &recentMessage{loggedAt: now}
 	return false, count
 }
 
@@ -85,11 +85,11 @@ func (s *slogSink) Accept(_ string, level hclog.Level, msg string, args ...any) 
 	default:
 		return
 	}
-	if !s.l.Enabled(context.Background(), to) {
+	if !s.logger.Enabled(context.Background(), to) {
 		return
 	}
 	if to >= slog.LevelWarn {
-		out, count := s.repeated(msg, args)
+		out, count := s.shouldSuppress(msg, args)
 		if out {
 			return
 		}
@@ -104,5 +104,5 @@ func (s *slogSink) Accept(_ string, level hclog.Level, msg string, args ...any) 
 			}
 		}
 	}
-	s.l.Log(context.Background(), to, "raft: "+msg, args...)
+	s.logger.Log(context.Background(), to, "raft: "+msg, args...)
 }

@@ -14,11 +14,11 @@ import (
 
 // An error about a peer that is down is logged once a minute, with a count. An error about another
 // peer, another error, and information are logged at once.
-func TestRepeatsLittle(t *testing.T) {
+func TestRepeatedMessagesAreSuppressed(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	now := time.Unix(0, 0)
-	sink := &slogSink{l: slog.New(slog.NewTextHandler(&out, nil)), now: func() time.Time { return now }, said: map[string]*said{}}
+	sink := &slogSink{logger: slog.New(slog.NewTextHandler(&out, nil)), now: func() time.Time { return now }, recent: map[string]*recentMessage{}}
 	down := errors.New("down")
 	lines := func(want ...string) {
 		t.Helper()
@@ -44,7 +44,7 @@ func TestRepeatsLittle(t *testing.T) {
 		sink.Accept("", hclog.Warn, "Election timeout reached, restarting election")
 	}
 	lines("pipelining", "Election", "pipelining", "Election")
-	now = now.Add(sayAgain)
+	now = now.Add(repeatInterval)
 	for range 2 {
 		sink.Accept("", hclog.Error, "failed to heartbeat to", "peer", raft.ServerAddress("a:1"), "error", down)
 	}

@@ -16,15 +16,15 @@ import (
 // them is deleted. The index is durable, because a restarted peer has to hear from a leader what is
 // committed, and that leader may be the wrong one.
 
-// ErrContradicted means that a leader contradicts entries that this peer knows to be committed.
+// CommitConflictError means that a leader contradicts entries that this peer knows to be committed.
 // The peer has deleted none of them.
-type ErrContradicted struct {
+type CommitConflictError struct {
 	Leader    string // the peer that leads, or "" when it is not known
 	Index     uint64 // first index at which the two differ
 	Committed uint64 // greatest index that this peer knows to be committed
 }
 
-func (e *ErrContradicted) Error() string {
+func (e *CommitConflictError) Error() string {
 	leader := e.Leader
 	if leader == "" {
 		leader = "the leader"
@@ -39,8 +39,8 @@ func (s *Log) Committed() uint64 { return s.committed.Load() }
 
 // RecordCommitted records durably that the entries up to index are committed. It never goes back.
 func (s *Log) RecordCommitted(index uint64) error {
-	s.keeping.Lock()
-	defer s.keeping.Unlock()
+	s.commitMu.Lock()
+	defer s.commitMu.Unlock()
 	if index <= s.committed.Load() {
 		return nil
 	}
@@ -61,14 +61,14 @@ func (s *Log) readCommitted() error {
 	return nil
 }
 
-// contradicts returns an ErrContradicted when a leader's entry at index, of the given term, is not
+// checkCommitConflict returns an CommitConflictError when a leader's entry at index, of the given term, is not
 // the committed one that the log has.
-func (s *Log) contradicts(index, term, committed uint64) error {
+func (s *Log) checkCommitConflict(index, term, committed uint64) error {
 	var l raft.Log
 	if index > committed || s.GetLog(index, &l) != nil || l.Term == term {
 		return nil // without the entry, nothing can be said
 	}
-	return &ErrContradicted{Index: index, Committed: committed}
+	return &CommitConflictError{Index: index, Committed: committed}
 }
 
 // committed returns the greatest index that is known to be committed, by the library or from an
@@ -81,32 +81,32 @@ func (g *Guard) committed() uint64 {
 	return index
 }
 
-// keeps returns an ErrContradicted when the library is about to delete committed entries at the end
+// checkDeletable returns an CommitConflictError when the library is about to delete committed entries at the end
 // of the log. At the front, it deletes only what a snapshot covers, and never the newest entry. An empty
 // log has nothing to delete, although the library may try: see cluster.diverges.
-func (g *Guard) keeps(lo, hi uint64) error {
+func (g *Guard) checkDeletable(lo, hi uint64) error {
 	last, err := g.data.Log.LastIndex()
 	committed := g.committed()
 	if err != nil || last == 0 || hi < last || lo > committed {
 		return err
 	}
-	return g.contradicted(&ErrContradicted{Index: lo, Committed: committed})
+	return g.recordConflict(&CommitConflictError{Index: lo, Committed: committed})
 }
 
-// Admits returns an ErrContradicted when a leader's snapshot contradicts a committed entry. index
+// ValidateSnapshot returns an CommitConflictError when a leader's snapshot contradicts a committed entry. index
 // and term are those of the last entry that the snapshot covers. The caller must not install it.
-func (g *Guard) Admits(index, term uint64) error {
-	err := g.data.Log.contradicts(index, term, g.committed())
-	var found *ErrContradicted
+func (g *Guard) ValidateSnapshot(index, term uint64) error {
+	err := g.data.Log.checkCommitConflict(index, term, g.committed())
+	var found *CommitConflictError
 	if errors.As(err, &found) {
-		err = g.contradicted(found)
+		err = g.recordConflict(found)
 	}
 	return err
 }
 
-// contradicted completes e. It first records what is committed, so that a restarted peer does not
+// recordConflict completes e. It first records what is committed, so that a restarted peer does not
 // delete it either.
-func (g *Guard) contradicted(e *ErrContradicted) error {
+func (g *Guard) recordConflict(e *CommitConflictError) error {
 	if r := g.raft.Load(); r != nil {
 		_, id := r.LeaderWithID()
 		e.Leader = string(id)

@@ -5,27 +5,27 @@ import (
 	"time"
 )
 
-// Counter counts snapshots of one kind. Safe for concurrent use.
-type Counter struct {
+// SnapshotCounter counts snapshots of one kind. Safe for concurrent use.
+type SnapshotCounter struct {
 	count        atomic.Uint64
 	nanos, bytes atomic.Int64 // duration and size of the last snapshot
 }
 
-// Counted holds the values of a Counter.
-type Counted struct {
-	Count uint64
-	Took  time.Duration // duration of the last snapshot
-	Bytes int64         // size of the last snapshot
+// SnapshotStats holds the values of a SnapshotCounter.
+type SnapshotStats struct {
+	Count        uint64
+	LastDuration time.Duration // duration of the last snapshot
+	LastBytes    int64         // size of the last snapshot
 }
 
-// Note counts one snapshot.
-func (c *Counter) Note(took time.Duration, bytes int64) {
+// Record counts one snapshot.
+func (c *SnapshotCounter) Record(took time.Duration, bytes int64) {
 	c.nanos.Store(int64(took))
 	c.bytes.Store(bytes)
 	c.count.Add(1)
 }
 
 // Read returns the current values.
-func (c *Counter) Read() Counted {
-	return Counted{c.count.Load(), time.Duration(c.nanos.Load()), c.bytes.Load()}
+func (c *SnapshotCounter) Read() SnapshotStats {
+	return SnapshotStats{c.count.Load(), time.Duration(c.nanos.Load()), c.bytes.Load()}
 }

@@ -50,7 +50,7 @@ func TestSlowDamagedLogFile(t *testing.T) {
 			damaged[at] ^= 1 << random.IntN(8)
 			what = fmt.Sprintf(" page %d", at)
 		case 3: // damages a meta page; bbolt would use the other one, which lacks the last commit
-			at := random.IntN(2)*os.Getpagesize() + pageHead + random.IntN(64)
+			at := random.IntN(2)*os.Getpagesize() + pageHeaderSize + random.IntN(64)
 			damaged[at] ^= byte(1 + random.IntN(255))
 			what = fmt.Sprintf(" head %d", at)
 		case 0: // flips some bits

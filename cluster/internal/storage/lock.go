@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Lock reserves the data directory for this process. The kernel releases the lock when the process
+// LockDir reserves the data directory for this process. The kernel releases the lock when the process
 // ends, even after a crash.
-func Lock(dir string) (*os.File, error) {
+func LockDir(dir string) (*os.File, error) {
 	f, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		return nil, err

@@ -24,10 +24,10 @@ const (
 	LogFile   = "log.db"
 	CacheSize = 64 // newest entries that stay in memory; 16 MiB when each has 256 KiB
 
-	// An entry is stored in the form of raft-boltdb. Its field Extensions holds sumFormat and the
+	// An entry is stored in the form of raft-boltdb. Its field Extensions holds checksumFormat and the
 	// checksum. Raft and the other peers never see them.
-	sumFormat = 1
-	sumDomain = "spike-ha raft entry 1\x00"
+	checksumFormat      = 1
+	entryChecksumDomain = "spike-ha raft entry 1\x00"
 )
 
 // Log keeps the Raft log in bbolt, with a SHA-256 for each entry. Neither bbolt nor the library has
@@ -36,71 +36,71 @@ const (
 type Log struct {
 	Stable *Stable // term and vote, in the same file
 	// Capacity 1. Receives a value when the entries since the last snapshot reach the limit.
-	Grown chan struct{}
+	SnapshotDue chan struct{}
 
 	bolt *raftboltdb.BoltStore
 	path string
 
-	bytes   atomic.Int64 // total size of the entries stored since the last snapshot
-	entries atomic.Int64 // number of these entries
-	least   int64        // Options.SnapshotBytes
-	limit   atomic.Int64 // value of bytes at which Grown receives a value
+	bytes                atomic.Int64 // total size of the entries stored since the last snapshot
+	entries              atomic.Int64 // number of these entries
+	minSnapshotThreshold int64        // Options.SnapshotBytes
+	snapshotThreshold    atomic.Int64 // value of bytes at which SnapshotDue receives a value
 
 	// Number of times that a write of the main loop began or ended. Odd during a write.
-	writes atomic.Uint64
+	writeSeq atomic.Uint64
 
-	keeping   sync.Mutex    // held while committed is written to the disk
+	commitMu  sync.Mutex    // held while committed is written to the disk
 	committed atomic.Uint64 // greatest index that is recorded as committed
 
-	before func() error // see Options.BeforeStore
+	beforeStore func() error // see Options.BeforeStore
 }
 
-// busy records that the library's main loop waits for the disk. The wait ends when the caller calls
+// trackWrite records that the library's main loop waits for the disk. The wait ends when the caller calls
 // the returned function.
-func (s *Log) busy() (done func()) {
-	s.writes.Add(1)
-	return func() { s.writes.Add(1) }
+func (s *Log) trackWrite() (done func()) {
+	s.writeSeq.Add(1)
+	return func() { s.writeSeq.Add(1) }
 }
 
-// ready calls Options.BeforeStore.
-func (s *Log) ready() error {
-	if s.before == nil {
+// callBeforeStore calls Options.BeforeStore.
+func (s *Log) callBeforeStore() error {
+	if s.beforeStore == nil {
 		return nil
 	}
-	return s.before()
+	return s.beforeStore()
 }
 
-// Writes returns how many times a write of the main loop began or ended. The number is odd during a
+// WriteSeq returns how many times a write of the main loop began or ended. The number is odd during a
 // write.
-func (s *Log) Writes() uint64 { return s.writes.Load() }
+func (s *Log) WriteSeq() uint64 { return s.writeSeq.Load() }
 
-// Since returns the total size and the number of the entries stored since the last snapshot.
-func (s *Log) Since() (bytes, entries int64) { return s.bytes.Load(), s.entries.Load() }
+// SinceSnapshot returns the total size and the number of the entries stored since the last snapshot.
+func (s *Log) SinceSnapshot() (bytes, entries int64) { return s.bytes.Load(), s.entries.Load() }
 
-// Covered subtracts the entries that a new snapshot covers from these counters.
-func (s *Log) Covered(bytes, entries int64) {
+// SubtractCompacted subtracts the entries that a new snapshot covers from these counters.
+func (s *Log) SubtractCompacted(bytes, entries int64) {
 	s.bytes.Add(-bytes)
 	s.entries.Add(-entries)
 }
 
-// cheap is the largest size of a snapshot whose cost does not matter.
-const cheap = 16 << 20
+// smallSnapshotBytes is the largest size of a snapshot whose cost does not matter.
+const smallSnapshotBytes = 16 << 20
 
-// Snapshotted tells the log the size of the newest snapshot. After a large one, the next one is due
+// SetSnapshotSize tells the log the size of the newest snapshot. After a large one, the next one is due
 // when the log has grown by half its size. So the work for snapshots stays in proportion to that for
 // new entries, however large the state is. A longer log would make starts slower.
-func (s *Log) Snapshotted(size int64) {
-	if size <= cheap {
+func (s *Log) SetSnapshotSize(size int64) {
+	if size <= smallSnapshotBytes {
 		size = 0
 	}
-	s.limit.Store(max(s.least, size/2))
+	s.snapshotThreshold.Store(max(s.minSnapshotThreshold, size/2))
 }
 
-// Due reports whether the next snapshot is due.
-func (s *Log) Due() bool { return s.bytes.Load() >= s.limit.Load() }
+// IsSnapshotDue reports whether the next snapshot is due.
+func (s *Log) IsSnapshotDue() bool { return s.bytes.Load() >= s.snapshotThreshold.Load() }
 
-// Unchecked returns the log without checksums, for tests that damage it.
-func (s *Log) Unchecked() *raftboltdb.BoltStore { return s.bolt }
+// RawStore returns the log without checksums, for tests that damage it.
+func (s *Log) RawStore() *raftboltdb.BoltStore { return s.bolt }
 
 // Close closes the file, which also holds term and vote.
 func (s *Log) Close() error { return s.bolt.Close() }
@@ -111,9 +111,9 @@ func OpenLog(dir string, limit int64) (*Log, error) {
 	if err := checkPages(path); err != nil {
 		return nil, err
 	}
-	log := &Log{path: path, least: limit, Grown: make(chan struct{}, 1)}
-	log.limit.Store(limit)
-	err := guarded(path, func(string) (err error) {
+	log := &Log{path: path, minSnapshotThreshold: limit, SnapshotDue: make(chan struct{}, 1)}
+	log.snapshotThreshold.Store(limit)
+	err := openWithRecover(path, func(string) (err error) {
 		log.bolt, err = raftboltdb.New(raftboltdb.Options{
 			Path: path,
 			BoltOptions: &bbolt.Options{
@@ -137,43 +137,43 @@ func OpenLog(dir string, limit int64) (*Log, error) {
 	return log, nil
 }
 
-// guarded calls open, and returns an error when bbolt meets a damaged file. bbolt may return errors
+// openWithRecover calls open, and returns an error when bbolt meets a damaged file. bbolt may return errors
 // of its own, panic, or cause a fault in mapped memory when a page number is wrong.
-func guarded(path string, open func(path string) error) (err error) {
+func openWithRecover(path string, open func(path string) error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
-			err = &ErrCorruptLog{File: path, Detail: "its pages do not hang together"}
+			err = &CorruptLogError{File: path, Detail: "its pages do not hang together"}
 		}
 	}()
 	switch err := open(path); {
 	case err == nil:
 		return nil
 	case errors.Is(err, bbolterrors.ErrInvalid), errors.Is(err, bbolterrors.ErrChecksum), errors.Is(err, bbolterrors.ErrVersionMismatch):
-		return &ErrCorruptLog{File: path, Detail: err.Error()}
+		return &CorruptLogError{File: path, Detail: err.Error()}
 	default:
 		return fmt.Errorf("open the Raft log %s: %w", path, err)
 	}
 }
 
-func entrySum(h hash.Hash, l *raft.Log) []byte {
+func entryChecksum(h hash.Hash, l *raft.Log) []byte {
 	var head [17]byte
 	binary.BigEndian.PutUint64(head[0:], l.Index)
 	binary.BigEndian.PutUint64(head[8:], l.Term)
 	head[16] = byte(l.Type)
 	h.Reset()
-	h.Write([]byte(sumDomain))
+	h.Write([]byte(entryChecksumDomain))
 	h.Write(head[:])
 	h.Write(l.Data)
-	return h.Sum([]byte{sumFormat})
+	return h.Sum([]byte{checksumFormat})
 }
 
 // FirstIndex and the methods below implement raft.LogStore.
 func (s *Log) FirstIndex() (uint64, error) { return s.bolt.FirstIndex() }
 func (s *Log) LastIndex() (uint64, error)  { return s.bolt.LastIndex() }
 
-// deleteAtOnce is the largest number of entries that one write to the disk deletes in a compaction.
-const deleteAtOnce = 512
+// deleteBatchSize is the largest number of entries that one write to the disk deletes in a compaction.
+const deleteBatchSize = 512
 
 // DeleteRange deletes a large part of the oldest entries in steps, so that new entries need not wait for
 // all of it. A crash between two steps leaves entries that a snapshot covers.
@@ -183,10 +183,10 @@ func (s *Log) DeleteRange(lo, hi uint64) error {
 		if err != nil {
 			return err
 		}
-		if compaction := lo <= first && hi < last; !compaction || first+deleteAtOnce > hi {
+		if compaction := lo <= first && hi < last; !compaction || first+deleteBatchSize > hi {
 			return s.bolt.DeleteRange(lo, hi)
 		}
-		if err := s.bolt.DeleteRange(first, first+deleteAtOnce-1); err != nil {
+		if err := s.bolt.DeleteRange(first, first+deleteBatchSize-1); err != nil {
 			return err
 		}
 	}
@@ -200,12 +200,12 @@ func (s *Log) StoreLogs(logs []*raft.Log) error {
 	size := int64(0)
 	for i, l := range logs {
 		c := *l // a copy, because the cache and the other peers also use the caller's entry
-		c.Extensions = entrySum(h, l)
+		c.Extensions = entryChecksum(h, l)
 		stored[i] = &c
 		size += int64(len(l.Data))
 	}
-	defer s.busy()()
-	if err := s.ready(); err != nil {
+	defer s.trackWrite()()
+	if err := s.callBeforeStore(); err != nil {
 		return err
 	}
 	if err := s.bolt.StoreLogs(stored); err != nil {
@@ -213,9 +213,9 @@ func (s *Log) StoreLogs(logs []*raft.Log) error {
 	}
 	s.entries.Add(int64(len(logs)))
 	s.bytes.Add(size)
-	if s.Due() {
+	if s.IsSnapshotDue() {
 		select {
-		case s.Grown <- struct{}{}:
+		case s.SnapshotDue <- struct{}{}:
 		default:
 		}
 	}
@@ -228,24 +228,24 @@ func (s *Log) GetLog(index uint64, l *raft.Log) error {
 		if errors.Is(err, raft.ErrLogNotFound) || errors.Is(err, bbolterrors.ErrDatabaseNotOpen) {
 			return err
 		}
-		return s.corrupt(index, "unreadable: "+err.Error())
+		return s.corruptError(index, "unreadable: "+err.Error())
 	}
 	if stored.Index != index {
-		return s.corrupt(index, fmt.Sprintf("it says it is %d", stored.Index))
+		return s.corruptError(index, fmt.Sprintf("it says it is %d", stored.Index))
 	}
-	if subtle.ConstantTimeCompare(stored.Extensions, entrySum(sha256.New(), &stored)) != 1 {
-		if len(stored.Extensions) > 0 && stored.Extensions[0] > sumFormat {
+	if subtle.ConstantTimeCompare(stored.Extensions, entryChecksum(sha256.New(), &stored)) != 1 {
+		if len(stored.Extensions) > 0 && stored.Extensions[0] > checksumFormat {
 			return fmt.Errorf("%s: entry %d: %w", s.path, index, ErrNewerFormat)
 		}
-		return s.corrupt(index, "checksum does not match")
+		return s.corruptError(index, "checksum does not match")
 	}
 	stored.Extensions = nil
 	*l = stored
 	return nil
 }
 
-func (s *Log) corrupt(index uint64, detail string) error {
-	return &ErrCorruptLog{File: s.path, Index: index, Detail: detail}
+func (s *Log) corruptError(index uint64, detail string) error {
+	return &CorruptLogError{File: s.path, Index: index, Detail: detail}
 }
 
 // dropDiverging drops entries that do not lead to the snapshot with the given index and term. The
@@ -263,7 +263,7 @@ func (s *Log) dropDiverging(index, term uint64) error {
 	if index == 0 || err == nil && l.Term == term || err != nil && !absent {
 		return nil // verify reports damage
 	}
-	if err := s.contradicts(index, term, s.Committed()); err != nil {
+	if err := s.checkCommitConflict(index, term, s.Committed()); err != nil {
 		return err
 	}
 	first, last, err := s.Bounds()
@@ -297,7 +297,7 @@ func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
 		return err
 	}
 	if end := max(last, snapshotIndex); end < s.Committed() {
-		return s.corrupt(end+1, fmt.Sprintf("missing, and %d was committed", s.Committed()))
+		return s.corruptError(end+1, fmt.Sprintf("missing, and %d was committed", s.Committed()))
 	}
 	if last == 0 {
 		return nil
@@ -312,7 +312,7 @@ func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
 				return err
 			}
 			if i > snapshotIndex {
-				return s.corrupt(i, "missing")
+				return s.corruptError(i, "missing")
 			}
 			continue
 		}
@@ -322,7 +322,7 @@ func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
 		}
 	}
 	if last > snapshotIndex && first > snapshotIndex+1 {
-		return s.corrupt(snapshotIndex+1, "missing")
+		return s.corruptError(snapshotIndex+1, "missing")
 	}
 	return nil
 }

@@ -70,7 +70,7 @@ func TestCommittedEntriesStay(t *testing.T) {
 			}
 			testkit.Must(t, data.Log.RecordCommitted(c.committed))
 			err = data.Guard(func(error) {}).Log().DeleteRange(c.lo, c.hi)
-			if stayed := errors.As(err, new(*ErrContradicted)); stayed != c.stay || err != nil && !stayed {
+			if stayed := errors.As(err, new(*CommitConflictError)); stayed != c.stay || err != nil && !stayed {
 				t.Errorf("%v", err)
 			}
 		})
@@ -84,15 +84,15 @@ func TestCompactionInSteps(t *testing.T) {
 	testkit.Must(t, err)
 	defer func() { testkit.Must(t, s.bolt.Close()) }()
 	var entries []*raft.Log
-	for i := range uint64(4 * deleteAtOnce) {
+	for i := range uint64(4 * deleteBatchSize) {
 		index := 7 + i
-		if i > deleteAtOnce {
+		if i > deleteBatchSize {
 			index += 1 << 40
 		}
 		entries = append(entries, &raft.Log{Index: index, Term: 1})
 	}
 	testkit.Must(t, s.StoreLogs(entries))
-	keep := entries[3*deleteAtOnce+1].Index
+	keep := entries[3*deleteBatchSize+1].Index
 	testkit.Must(t, s.DeleteRange(1, keep-1))
 	if first, last, err := s.Bounds(); err != nil || first != keep || last != entries[len(entries)-1].Index {
 		t.Errorf("from %d to %d is left (%v), want from %d", first, last, err, keep)
@@ -101,7 +101,7 @@ func TestCompactionInSteps(t *testing.T) {
 
 // After a large snapshot, the next one waits until the log has grown by half its size. Otherwise most of
 // the work would be for snapshots.
-func TestSnapshotsFollowTheState(t *testing.T) {
+func TestSnapshotThresholdGrowsWithState(t *testing.T) {
 	t.Parallel()
 	const entry = 1 << 20
 	s, err := OpenLog(t.TempDir(), 2*entry)
@@ -109,20 +109,20 @@ func TestSnapshotsFollowTheState(t *testing.T) {
 	defer func() { testkit.Must(t, s.bolt.Close()) }()
 	index := uint64(0)
 	grow := func() (entries int) { // until the next snapshot is due
-		for !s.Due() {
+		for !s.IsSnapshotDue() {
 			entries++
 			index++
 			testkit.Must(t, s.StoreLog(&raft.Log{Index: index, Term: 1, Data: make([]byte, entry)}))
 		}
-		<-s.Grown
-		s.Covered(s.Since())
+		<-s.SnapshotDue
+		s.SubtractCompacted(s.SinceSnapshot())
 		return entries
 	}
 	for _, c := range []struct {
 		snapshot int64
 		entries  int
 	}{{0, 2}, {10 * entry, 2}, {20 * entry, 10}, {entry, 2}} {
-		s.Snapshotted(c.snapshot)
+		s.SetSnapshotSize(c.snapshot)
 		if n := grow(); n != c.entries {
 			t.Errorf("after a snapshot of %d bytes, the next one is due after %d entries, want %d", c.snapshot, n, c.entries)
 		}
@@ -148,7 +148,7 @@ func TestEntryChecksum(t *testing.T) {
 		testkit.Must(t, s.bolt.GetLog(5, &l))
 		spoil(&l)
 		testkit.Must(t, s.bolt.StoreLog(&l))
-		var corrupt *ErrCorruptLog
+		var corrupt *CorruptLogError
 		if err := s.GetLog(5, &l); !errors.As(err, &corrupt) || corrupt.Index != 5 {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -160,17 +160,17 @@ func TestEntryChecksum(t *testing.T) {
 }
 
 func FuzzSnapshotHead(f *testing.F) {
-	f.Add(Head(1, 2))
+	f.Add(EncodeSnapshotHeader(1, 2))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		i, term, err := ReadHead(bytes.NewReader(b))
-		if err == nil && !bytes.HasPrefix(b, Head(i, term)) {
+		i, term, err := ReadSnapshotHeader(bytes.NewReader(b))
+		if err == nil && !bytes.HasPrefix(b, EncodeSnapshotHeader(i, term)) {
 			t.Errorf("%x", b)
 		}
 	})
 }
 
-func TestGoldenForms(t *testing.T) {
-	testkit.Golden(t, "snapshot-head", Head(258, 7))
+func TestStoredFormatsMatchGolden(t *testing.T) {
+	testkit.CheckGolden(t, "snapshot-head", EncodeSnapshotHeader(258, 7))
 
 	dir := t.TempDir()
 	s, err := OpenLog(dir, 1<<20)
@@ -187,7 +187,7 @@ func TestGoldenForms(t *testing.T) {
 	testkit.Must(t, err)
 	testkit.Must(t, db.View(func(tx *bbolt.Tx) error {
 		k, v := tx.Bucket([]byte("logs")).Cursor().First()
-		testkit.Golden(t, "log-entry", append(append([]byte(nil), k...), v...))
+		testkit.CheckGolden(t, "log-entry", append(append([]byte(nil), k...), v...))
 		return nil
 	}))
 	testkit.Must(t, db.Close())

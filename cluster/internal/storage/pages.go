@@ -29,53 +29,53 @@ func checkPages(path string) error {
 	}
 	p, root, err := readMeta(file)
 	if err == nil {
-		err = p.bucket(root, 0)
+		err = p.checkBucket(root, 0)
 	}
 	if err != nil {
-		return &ErrCorruptLog{File: path, Detail: err.Error()}
+		return &CorruptLogError{File: path, Detail: err.Error()}
 	}
 	return nil
 }
 
-// dropUnwritten removes a log file without content. Such a file remains when the power fails while
+// removeIfUninitialized removes a log file without content. Such a file remains when the power fails while
 // bbolt creates it: the disk may have its length, or one page, before the rest.
 //
 // Only a peer without a marker may call it. bbolt has written its first pages before Start
 // continues, so the file of a peer with a marker had content. That content may include a vote, and
 // must not be treated as empty.
-func dropUnwritten(path string) error {
+func removeIfUninitialized(path string) error {
 	file, err := os.ReadFile(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
 		return err
-	case len(file) >= 2*os.Getpagesize() && !zero(file):
+	case len(file) >= 2*os.Getpagesize() && !isAllZero(file):
 		return nil
 	}
 	return os.Remove(path)
 }
 
 const (
-	boltMagic   = 0xED0CDAED
-	boltVersion = 2
-	pageHead    = 16 // id 8, flags 2, count 2, overflow 4
-	elementSize = 16
-	branchPage  = 0x01
-	leafPage    = 0x02
-	bucketFlag  = 0x01 // flag of a leaf element whose value is a bucket
-	maxNesting  = 8    // limit for nested buckets
-	maxTree     = 32
+	boltMagic      = 0xED0CDAED
+	boltVersion    = 2
+	pageHeaderSize = 16 // id 8, flags 2, count 2, overflow 4
+	elementSize    = 16
+	branchPage     = 0x01
+	leafPage       = 0x02
+	bucketFlag     = 0x01 // flag of a leaf element whose value is a bucket
+	maxNesting     = 8    // limit for nested buckets
+	maxTreeDepth   = 32
 )
 
-// buckets are the buckets of raft-boltdb, in bbolt's order.
-var buckets = []string{"conf", "logs"}
+// boltBuckets are the buckets of raft-boltdb, in bbolt's order.
+var boltBuckets = []string{"conf", "logs"}
 
-type pages struct {
-	file  []byte
-	size  uint64 // size of a page
-	limit uint64 // number of pages in use
-	seen  map[uint64]bool
+type pageChecker struct {
+	file      []byte
+	pageSize  uint64 // size of a page
+	pageCount uint64 // number of pages in use
+	seen      map[uint64]bool
 }
 
 var le = binary.LittleEndian
@@ -84,13 +84,13 @@ var le = binary.LittleEndian
 // would use the other one, and would lose the last commit. That commit may have been a vote, or
 // entries that were acknowledged. A crash does not leave an invalid meta page, because bbolt's data
 // in it fits in one sector.
-func readMeta(file []byte) (*pages, uint64, error) {
+func readMeta(file []byte) (*pageChecker, uint64, error) {
 	size := uint64(os.Getpagesize())
-	first := head(file, 0)
+	first := metaPageAt(file, 0)
 	if first != nil {
 		size = uint64(le.Uint32(first[8:]))
 	}
-	second := head(file, size)
+	second := metaPageAt(file, size)
 	if first == nil && second == nil {
 		return nil, 0, errors.New("neither of its two heads is valid")
 	}
@@ -104,15 +104,15 @@ func readMeta(file []byte) (*pages, uint64, error) {
 	if le.Uint64(second[48:]) > le.Uint64(first[48:]) {
 		newer = second
 	}
-	return &pages{file: file, size: size, limit: le.Uint64(newer[40:]), seen: map[uint64]bool{}}, le.Uint64(newer[16:]), nil
+	return &pageChecker{file: file, pageSize: size, pageCount: le.Uint64(newer[40:]), seen: map[uint64]bool{}}, le.Uint64(newer[16:]), nil
 }
 
-// head returns the meta page at an offset, or nil when it is not valid.
-func head(file []byte, at uint64) []byte {
-	if at+pageHead+64 > uint64(len(file)) {
+// metaPageAt returns the meta page at an offset, or nil when it is not valid.
+func metaPageAt(file []byte, at uint64) []byte {
+	if at+pageHeaderSize+64 > uint64(len(file)) {
 		return nil
 	}
-	m := file[at+pageHead:]
+	m := file[at+pageHeaderSize:]
 	sum := fnv.New64a()
 	sum.Write(m[:56])
 	if le.Uint32(m) != boltMagic || le.Uint32(m[4:]) != boltVersion || le.Uint64(m[56:]) != sum.Sum64() {
@@ -121,25 +121,25 @@ func head(file []byte, at uint64) []byte {
 	return m
 }
 
-func (p *pages) bucket(root uint64, nesting int) error {
+func (p *pageChecker) checkBucket(root uint64, nesting int) error {
 	if nesting > maxNesting {
 		return errors.New("its buckets are nested too deeply")
 	}
-	return p.tree(root, nil, nil, nesting, 0)
+	return p.checkTree(root, nil, nil, nesting, 0)
 }
 
-// tree checks the page id and all pages below it. All keys must be in [low, high).
-func (p *pages) tree(id uint64, low, high []byte, nesting, depth int) error {
-	if depth > maxTree {
+// checkTree checks the page id and all pages below it. All keys must be in [low, high).
+func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int) error {
+	if depth > maxTreeDepth {
 		return errors.New("its pages form a loop")
 	}
-	page, err := p.page(id)
+	page, err := p.readPage(id)
 	if err != nil {
 		return err
 	}
 	count := int(le.Uint16(page[10:]))
 	leaf := le.Uint16(page[8:]) == leafPage
-	keys, values, err := elements(page, count, leaf)
+	keys, values, err := parseElements(page, count, leaf)
 	if err != nil {
 		return fmt.Errorf("page %d: %w", id, err)
 	}
@@ -148,7 +148,7 @@ func (p *pages) tree(id uint64, low, high []byte, nesting, depth int) error {
 			return fmt.Errorf("page %d: its keys are out of order", id)
 		}
 	}
-	if leaf && nesting == 0 && depth == 0 && count > 0 && !slices.EqualFunc(keys, buckets, func(k []byte, name string) bool { return string(k) == name }) {
+	if leaf && nesting == 0 && depth == 0 && count > 0 && !slices.EqualFunc(keys, boltBuckets, func(k []byte, name string) bool { return string(k) == name }) {
 		// Without this error, the library would create new buckets, and begin again with an empty
 		// log.
 		return errors.New("it has other buckets than those of a log")
@@ -160,15 +160,15 @@ func (p *pages) tree(id uint64, low, high []byte, nesting, depth int) error {
 			if i+1 < count {
 				next = keys[i+1]
 			}
-			err = p.tree(le.Uint64(values[i]), keys[i], next, nesting, depth+1)
-		case le.Uint32(page[pageHead+i*elementSize:])&bucketFlag != 0:
+			err = p.checkTree(le.Uint64(values[i]), keys[i], next, nesting, depth+1)
+		case le.Uint32(page[pageHeaderSize+i*elementSize:])&bucketFlag != 0:
 			if len(values[i]) < 16 {
 				return fmt.Errorf("page %d: a bucket is cut short", id)
 			}
 			if root := le.Uint64(values[i]); root != 0 {
-				err = p.bucket(root, nesting+1)
+				err = p.checkBucket(root, nesting+1)
 			} else {
-				err = inline(keys[i], values[i][16:])
+				err = checkInlineBucket(keys[i], values[i][16:])
 			}
 		}
 		if err != nil {
@@ -178,23 +178,23 @@ func (p *pages) tree(id uint64, low, high []byte, nesting, depth int) error {
 	return nil
 }
 
-// page returns the page id with its overflow pages. It returns an error when another page has
+// readPage returns the page id with its overflow pages. It returns an error when another page has
 // referred to one of them already.
-func (p *pages) page(id uint64) ([]byte, error) {
-	if id < 2 || id >= p.limit || (id+1)*p.size > uint64(len(p.file)) {
+func (p *pageChecker) readPage(id uint64) ([]byte, error) {
+	if id < 2 || id >= p.pageCount || (id+1)*p.pageSize > uint64(len(p.file)) {
 		return nil, fmt.Errorf("page %d is out of bounds", id)
 	}
-	page := p.file[id*p.size:]
+	page := p.file[id*p.pageSize:]
 	overflow := uint64(le.Uint32(page[12:]))
 	flags := le.Uint16(page[8:])
 	switch {
 	case le.Uint64(page) != id || flags != leafPage && flags != branchPage:
 		return nil, fmt.Errorf("page %d is not what it should be", id)
-	case id+overflow >= p.limit || (id+overflow+1)*p.size > uint64(len(p.file)):
+	case id+overflow >= p.pageCount || (id+overflow+1)*p.pageSize > uint64(len(p.file)):
 		return nil, fmt.Errorf("page %d is out of bounds", id)
 	case flags == branchPage && le.Uint16(page[10:]) == 0:
 		return nil, fmt.Errorf("page %d leads nowhere", id)
-	case le.Uint16(page[10:]) == 0 && !zero(page[pageHead:(overflow+1)*p.size]):
+	case le.Uint16(page[10:]) == 0 && !isAllZero(page[pageHeaderSize:(overflow+1)*p.pageSize]):
 		return nil, fmt.Errorf("page %d has lost its elements", id)
 	}
 	for i := range overflow + 1 {
@@ -203,18 +203,18 @@ func (p *pages) page(id uint64) ([]byte, error) {
 		}
 		p.seen[id+i] = true
 	}
-	return page[:(overflow+1)*p.size], nil
+	return page[:(overflow+1)*p.pageSize], nil
 }
 
-// elements returns the keys and values of a leaf, or the keys and page ids of a branch. bbolt
+// parseElements returns the keys and values of a leaf, or the keys and page ids of a branch. bbolt
 // writes them in order and without gaps, directly after the table of elements. So a gap shows that
 // the count is too small.
-func elements(page []byte, count int, leaf bool) (keys, values [][]byte, err error) {
+func parseElements(page []byte, count int, leaf bool) (keys, values [][]byte, err error) {
 	keys, values = make([][]byte, count), make([][]byte, count)
-	next := uint64(pageHead + count*elementSize)
+	next := uint64(pageHeaderSize + count*elementSize)
 	for i := range count {
 		var at uint64
-		if keys[i], values[i], at, err = element(page, i, leaf); err != nil {
+		if keys[i], values[i], at, err = parseElement(page, i, leaf); err != nil {
 			return nil, nil, err
 		}
 		if at != next {
@@ -227,11 +227,11 @@ func elements(page []byte, count int, leaf bool) (keys, values [][]byte, err err
 	return keys, values, nil
 }
 
-func zero(b []byte) bool { return !slices.ContainsFunc(b, func(c byte) bool { return c != 0 }) }
+func isAllZero(b []byte) bool { return !slices.ContainsFunc(b, func(c byte) bool { return c != 0 }) }
 
-// element returns an element, and the position of its key in the page.
-func element(page []byte, i int, leaf bool) (key, value []byte, start uint64, err error) {
-	at := uint64(pageHead + i*elementSize)
+// parseElement returns an element, and the position of its key in the page.
+func parseElement(page []byte, i int, leaf bool) (key, value []byte, start uint64, err error) {
+	at := uint64(pageHeaderSize + i*elementSize)
 	if at+elementSize > uint64(len(page)) {
 		return nil, nil, 0, errors.New("it has more elements than fit")
 	}
@@ -253,21 +253,21 @@ func element(page []byte, i int, leaf bool) (key, value []byte, start uint64, er
 	return key, e[position+keySize : position+keySize+valueSize], at + position, nil
 }
 
-// inline checks a bucket that lies inside a value of its parent, because it is small. The value
+// checkInlineBucket checks a bucket that lies inside a value of its parent, because it is small. The value
 // must have no further bytes. The bucket of term and vote is always inline.
-func inline(name, page []byte) error {
-	if len(page) < pageHead || le.Uint16(page[8:]) != leafPage {
+func checkInlineBucket(name, page []byte) error {
+	if len(page) < pageHeaderSize || le.Uint16(page[8:]) != leafPage {
 		return errors.New("an inline bucket is not what it should be")
 	}
 	count := int(le.Uint16(page[10:]))
-	keys, values, err := elements(page, count, true)
+	keys, values, err := parseElements(page, count, true)
 	if err != nil {
 		return fmt.Errorf("an inline bucket: %w", err)
 	}
-	size := pageHead + count*elementSize
+	size := pageHeaderSize + count*elementSize
 	for i, key := range keys {
 		size += len(key) + len(values[i])
-		if string(name) == buckets[0] && !slices.ContainsFunc(stableKeys, func(known []byte) bool { return bytes.Equal(known, key) }) {
+		if string(name) == boltBuckets[0] && !slices.ContainsFunc(stableKeys, func(known []byte) bool { return bytes.Equal(known, key) }) {
 			// Without this error, the missing record would be taken for a new peer's.
 			return errors.New("it has other names than those of term and vote")
 		}

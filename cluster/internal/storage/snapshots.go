@@ -26,7 +26,7 @@ import (
 // snapshot has one more file:
 //
 //	1 byte    format: 1
-//	32 bytes  SHA-256 of sumSnapshot and the description, see snapshotSum
+//	32 bytes  SHA-256 of snapshotChecksumDomain and the description, see snapshotChecksum
 //
 // A snapshot without that file is damaged. When the newest snapshot is damaged, the peer stops
 // instead of using an older one. Safe for concurrent use.
@@ -36,15 +36,15 @@ type Snapshots struct {
 }
 
 const (
-	sumFile     = "meta.sum"
-	sumSnapshot = "spike-ha raft snapshot 1\x00"
+	checksumFile           = "meta.sum"
+	snapshotChecksumDomain = "spike-ha raft snapshot 1\x00"
 
-	unfinished    = ".tmp" // suffix of the directory of a snapshot that is being written
-	keptSnapshots = 2
+	tempDirSuffix     = ".tmp" // suffix of the directory of a snapshot that is being written
+	retainedSnapshots = 2
 )
 
 func openSnapshots(dir string, logger hclog.Logger) (*Snapshots, error) {
-	files, err := raft.NewFileSnapshotStoreWithLogger(dir, keptSnapshots, logger)
+	files, err := raft.NewFileSnapshotStoreWithLogger(dir, retainedSnapshots, logger)
 	if err != nil {
 		return nil, fmt.Errorf("open the snapshots: %w", err)
 	}
@@ -57,8 +57,8 @@ func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, con
 	if err != nil {
 		return nil, err
 	}
-	dir := filepath.Join(s.dir, sink.ID()+unfinished)
-	if err := durable.Replace(filepath.Join(dir, sumFile), snapshotSum(&raft.SnapshotMeta{
+	dir := filepath.Join(s.dir, sink.ID()+tempDirSuffix)
+	if err := durable.Replace(filepath.Join(dir, checksumFile), snapshotChecksum(&raft.SnapshotMeta{
 		Version: version, ID: sink.ID(), Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
 	})); err != nil {
 		return nil, errors.Join(fmt.Errorf("create a snapshot: %w", err), sink.Cancel())
@@ -71,15 +71,15 @@ func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, con
 // snapshots does not matter, because the newest one has their content.
 func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
 	for {
-		name, err := s.newest()
+		name, err := s.newestName()
 		if err != nil || name == "" {
 			return nil, err
 		}
-		meta, err := s.describe(name)
+		meta, err := s.readMeta(name)
 		if err == nil {
 			return []*raft.SnapshotMeta{meta}, nil
 		}
-		if after, failed := s.newest(); failed != nil {
+		if after, failed := s.newestName(); failed != nil {
 			return nil, failed
 		} else if after == name {
 			return nil, err
@@ -87,21 +87,21 @@ func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
 	}
 }
 
-// newest returns the name of the newest complete snapshot, or "" when there is none. It compares
+// newestName returns the name of the newest complete snapshot, or "" when there is none. It compares
 // the names of the directories, which do not depend on the content of the files.
-func (s *Snapshots) newest() (name string, err error) {
+func (s *Snapshots) newestName() (name string, err error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
 		return "", err
 	}
 	var newest [3]uint64 // term, index, time
 	for _, e := range entries {
-		if !e.IsDir() || strings.HasSuffix(e.Name(), unfinished) {
+		if !e.IsDir() || strings.HasSuffix(e.Name(), tempDirSuffix) {
 			continue
 		}
 		var at [3]uint64
 		if _, err := fmt.Sscanf(e.Name(), "%d-%d-%d", &at[0], &at[1], &at[2]); err != nil || fmt.Sprintf("%d-%d-%d", at[0], at[1], at[2]) != e.Name() {
-			return "", s.corrupt(e.Name(), errors.New("no snapshot has such a name"))
+			return "", s.corruptError(e.Name(), errors.New("no snapshot has such a name"))
 		}
 		if name == "" || slices.Compare(at[:], newest[:]) > 0 {
 			name, newest = e.Name(), at
@@ -110,10 +110,10 @@ func (s *Snapshots) newest() (name string, err error) {
 	return name, nil
 }
 
-// corrupt returns the error for a snapshot that could not be read because of err. It means damage,
+// corruptError returns the error for a snapshot that could not be read because of err. It means damage,
 // unless the system could not read a file at the moment. That may pass, so the operator is not told
 // to discard data.
-func (s *Snapshots) corrupt(name string, err error) error {
+func (s *Snapshots) corruptError(name string, err error) error {
 	if IsUnreadable(err) {
 		return fmt.Errorf("read snapshot %s: %w", name, err)
 	}
@@ -126,20 +126,20 @@ func IsUnreadable(err error) bool {
 	return errors.As(err, &path) && !errors.Is(err, fs.ErrNotExist)
 }
 
-// describe returns the description of a snapshot after checking it.
-func (s *Snapshots) describe(name string) (*raft.SnapshotMeta, error) {
+// readMeta returns the description of a snapshot after checking it.
+func (s *Snapshots) readMeta(name string) (*raft.SnapshotMeta, error) {
 	raw, err := os.ReadFile(filepath.Join(s.dir, name, "meta.json"))
 	if err != nil {
-		return nil, s.corrupt(name, err)
+		return nil, s.corruptError(name, err)
 	}
 	meta := new(raft.SnapshotMeta) // also has the checksum of the state, which Open checks
 	if err := json.Unmarshal(raw, meta); err != nil {
-		return nil, s.corrupt(name, fmt.Errorf("its description: %w", err))
+		return nil, s.corruptError(name, fmt.Errorf("its description: %w", err))
 	}
 	if meta.Version < raft.SnapshotVersionMin || meta.Version > raft.SnapshotVersionMax {
-		return nil, s.corrupt(name, fmt.Errorf("its description is of version %d", meta.Version))
+		return nil, s.corruptError(name, fmt.Errorf("its description is of version %d", meta.Version))
 	}
-	return meta, s.check(name, meta)
+	return meta, s.verifyMeta(name, meta)
 }
 
 // Open reads and checks the whole snapshot before it returns it. It returns ErrCorruptSnapshot only
@@ -148,7 +148,7 @@ func (s *Snapshots) describe(name string) (*raft.SnapshotMeta, error) {
 func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, rc, err := s.open(id)
 	if errors.Is(err, ErrCorruptSnapshot) {
-		if newest, failed := s.newest(); failed != nil {
+		if newest, failed := s.newestName(); failed != nil {
 			err = failed
 		} else if newest != id {
 			err = fmt.Errorf("snapshot %s is not the newest any more, and cannot be read", id)
@@ -160,45 +160,45 @@ func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 func (s *Snapshots) open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, rc, err := s.FileSnapshotStore.Open(id)
 	if err != nil {
-		return nil, nil, s.corrupt(id, err)
+		return nil, nil, s.corruptError(id, err)
 	}
-	if err := s.check(id, meta); err != nil {
+	if err := s.verifyMeta(id, meta); err != nil {
 		return nil, nil, errors.Join(err, rc.Close())
 	}
 	return meta, rc, nil
 }
 
-func (s *Snapshots) check(name string, meta *raft.SnapshotMeta) error {
+func (s *Snapshots) verifyMeta(name string, meta *raft.SnapshotMeta) error {
 	dir := filepath.Join(s.dir, name)
 	state, err := os.Stat(filepath.Join(dir, "state.bin"))
 	switch {
 	case err != nil:
-		return s.corrupt(name, err)
+		return s.corruptError(name, err)
 	case meta.ID != name:
-		return s.corrupt(name, fmt.Errorf("it calls itself %q", meta.ID))
+		return s.corruptError(name, fmt.Errorf("it calls itself %q", meta.ID))
 	case state.Size() != meta.Size:
-		return s.corrupt(name, fmt.Errorf("it has %d bytes of state instead of %d", state.Size(), meta.Size))
+		return s.corruptError(name, fmt.Errorf("it has %d bytes of state instead of %d", state.Size(), meta.Size))
 	}
-	sum, err := os.ReadFile(filepath.Join(dir, sumFile))
-	switch want := snapshotSum(meta); {
+	sum, err := os.ReadFile(filepath.Join(dir, checksumFile))
+	switch want := snapshotChecksum(meta); {
 	case err != nil:
-		return s.corrupt(name, err)
-	case len(sum) > 0 && sum[0] > sumFormat:
+		return s.corruptError(name, err)
+	case len(sum) > 0 && sum[0] > checksumFormat:
 		return fmt.Errorf("%s: %w (checksum of format %d)", dir, ErrNewerFormat, sum[0])
 	case !bytes.Equal(sum, want):
-		return s.corrupt(name, errors.New("its description does not match its checksum"))
+		return s.corruptError(name, errors.New("its description does not match its checksum"))
 	}
 	return nil
 }
 
-// snapshotSum returns the content of the checksum file. The hash covers each number as a big-endian
+// snapshotChecksum returns the content of the checksum file. The hash covers each number as a big-endian
 // uint64, and each string after its length. The size and the checksum of the state are not
 // included, because they are checked against the state.
-func snapshotSum(meta *raft.SnapshotMeta) []byte {
+func snapshotChecksum(meta *raft.SnapshotMeta) []byte {
 	h := sha256.New()
 	number := func(u uint64) { h.Write(binary.BigEndian.AppendUint64(nil, u)) }
 	text := func(s string) { number(uint64(len(s))); h.Write([]byte(s)) }
-	h.Write([]byte(sumSnapshot))
+	h.Write([]byte(snapshotChecksumDomain))
 	number(uint64(meta.Version))
 	text(meta.ID)
 	number(meta.Index)
@@ -210,5 +210,5 @@ func snapshotSum(meta *raft.SnapshotMeta) []byte {
 		text(string(s.ID))
 		text(string(s.Address))
 	}
-	return h.Sum([]byte{sumFormat})
+	return h.Sum([]byte{checksumFormat})
 }

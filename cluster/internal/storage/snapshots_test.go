@@ -15,7 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 )
 
-func aSnapshot(t *testing.T, s *Snapshots, index uint64) string {
+func newTestSnapshot(t *testing.T, s *Snapshots, index uint64) string {
 	t.Helper()
 	_, trans := raft.NewInmemTransport("")
 	sink, err := s.Create(1, index, 4, raft.Configuration{Servers: []raft.Server{
@@ -34,8 +34,8 @@ func TestSlowDamagedSnapshotFiles(t *testing.T) {
 	t.Parallel()
 	s, err := openSnapshots(t.TempDir(), hclog.NewNullLogger())
 	testkit.Must(t, err)
-	aSnapshot(t, s, 9)
-	dir := aSnapshot(t, s, 10)
+	newTestSnapshot(t, s, 9)
+	dir := newTestSnapshot(t, s, 10)
 	good, err := s.List()
 	testkit.Must(t, err)
 	read := func(what string) (refused bool) {
@@ -58,7 +58,7 @@ func TestSlowDamagedSnapshotFiles(t *testing.T) {
 		}
 		return listed != nil || opened != nil
 	}
-	for _, name := range []string{"meta.json", sumFile, "state.bin"} {
+	for _, name := range []string{"meta.json", checksumFile, "state.bin"} {
 		path := filepath.Join(dir, name)
 		whole, err := os.ReadFile(path)
 		testkit.Must(t, err)
@@ -82,7 +82,7 @@ func TestSlowDamagedSnapshotFiles(t *testing.T) {
 			t.Errorf("%s as it was is refused", name)
 		}
 	}
-	testkit.Must(t, os.WriteFile(filepath.Join(dir, sumFile), append([]byte{2}, make([]byte, 40)...), 0o600))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, checksumFile), append([]byte{2}, make([]byte, 40)...), 0o600))
 	if _, err := s.List(); !errors.Is(err, ErrNewerFormat) {
 		t.Errorf("a checksum of a later version: %v", err)
 	}
@@ -103,8 +103,8 @@ func TestSnapshotWithoutChecksum(t *testing.T) {
 	t.Parallel()
 	s, err := openSnapshots(t.TempDir(), hclog.NewNullLogger())
 	testkit.Must(t, err)
-	dir := aSnapshot(t, s, 9)
-	testkit.Must(t, os.Remove(filepath.Join(dir, sumFile)))
+	dir := newTestSnapshot(t, s, 9)
+	testkit.Must(t, os.Remove(filepath.Join(dir, checksumFile)))
 	if _, err := s.List(); !errors.Is(err, ErrCorruptSnapshot) {
 		t.Errorf("listed: %v", err)
 	}
@@ -116,8 +116,8 @@ func TestUnreadableSnapshotIsNotDamaged(t *testing.T) {
 	t.Parallel()
 	s, err := openSnapshots(t.TempDir(), hclog.NewNullLogger())
 	testkit.Must(t, err)
-	dir := aSnapshot(t, s, 9)
-	for _, name := range []string{"meta.json", sumFile, "state.bin"} {
+	dir := newTestSnapshot(t, s, 9)
+	for _, name := range []string{"meta.json", checksumFile, "state.bin"} {
 		path := filepath.Join(dir, name)
 		testkit.Must(t, os.Rename(path, path+".away"))
 		// Even root cannot read a symbolic link to itself.
@@ -130,7 +130,7 @@ func TestUnreadableSnapshotIsNotDamaged(t *testing.T) {
 			}
 		}
 		testkit.Must(t, os.Remove(path))
-		if name != sumFile { // TestSnapshotWithoutChecksum covers a missing sumFile
+		if name != checksumFile { // TestSnapshotWithoutChecksum covers a missing checksumFile
 			_, listed = s.List()
 			_, _, opened = s.Open(filepath.Base(dir))
 			for _, err := range []error{listed, opened} {
@@ -153,7 +153,7 @@ func TestDamageToAnOlderSnapshot(t *testing.T) {
 	t.Parallel()
 	s, err := openSnapshots(t.TempDir(), hclog.NewNullLogger())
 	testkit.Must(t, err)
-	older, newest := aSnapshot(t, s, 99), aSnapshot(t, s, 100)
+	older, newest := newTestSnapshot(t, s, 99), newTestSnapshot(t, s, 100)
 	for _, harm := range []func(){
 		func() {},
 		func() { testkit.Must(t, os.WriteFile(filepath.Join(older, "state.bin"), []byte("x"), 0o600)) },
@@ -173,7 +173,7 @@ func TestDamageToAnOlderSnapshot(t *testing.T) {
 		}
 	}
 	testkit.Must(t, os.Remove(filepath.Join(newest, "meta.json")))
-	older = aSnapshot(t, s, 98)
+	older = newTestSnapshot(t, s, 98)
 	if list, err := s.List(); !errors.Is(err, ErrCorruptSnapshot) {
 		t.Errorf("listed %+v, %v, older than %s", list, err, newest)
 	}

@@ -38,7 +38,7 @@ var (
 // After each record come:
 //
 //	1 byte    format: 1
-//	32 bytes  SHA-256 of sumStable, the length of the name, the name, and the value
+//	32 bytes  SHA-256 of stableChecksumDomain, the length of the name, the name, and the value
 //
 // The library votes for an empty name when a candidate does not send its name. Stable keeps such a
 // vote like any other, because a refusal would let a message stop this peer. Only one goroutine at
@@ -50,17 +50,17 @@ type Stable struct {
 }
 
 const (
-	sumStable  = "spike-ha raft term and vote 1\x00"
-	stableTail = 1 + sha256.Size
+	stableChecksumDomain = "spike-ha raft term and vote 1\x00"
+	stableTrailerSize    = 1 + sha256.Size
 )
 
-func stableSum(key, value []byte) []byte {
+func stableChecksum(key, value []byte) []byte {
 	h := sha256.New()
-	h.Write([]byte(sumStable))
+	h.Write([]byte(stableChecksumDomain))
 	h.Write(binary.BigEndian.AppendUint64(nil, uint64(len(key))))
 	h.Write(key)
 	h.Write(value)
-	return h.Sum([]byte{sumFormat})
+	return h.Sum([]byte{checksumFormat})
 }
 
 // openStable returns the store after checking its records.
@@ -106,22 +106,22 @@ func (s *Stable) read(key []byte) ([]byte, error) {
 		return nil, err
 	}
 	corrupt := func(detail string) error {
-		return &ErrCorruptLog{File: s.path, Detail: fmt.Sprintf("%s: %s", key, detail)}
+		return &CorruptLogError{File: s.path, Detail: fmt.Sprintf("%s: %s", key, detail)}
 	}
-	end := len(b) - stableTail
+	end := len(b) - stableTrailerSize
 	switch {
 	case end < 8, end != 8 && !bytes.Equal(key, keyVote):
 		return nil, corrupt(fmt.Sprintf("%d bytes", len(b)))
-	case b[end] > sumFormat:
+	case b[end] > checksumFormat:
 		return nil, fmt.Errorf("%s: %s: %w (format %d)", s.path, key, ErrNewerFormat, b[end])
-	case !bytes.Equal(b[end:], stableSum(key, b[:end])):
+	case !bytes.Equal(b[end:], stableChecksum(key, b[:end])):
 		return nil, corrupt("checksum does not match")
 	}
 	return b[:end], nil
 }
 
 func (s *Stable) write(key, value []byte) error {
-	return s.bolt.Set(key, append(bytes.Clone(value), stableSum(key, value)...))
+	return s.bolt.Set(key, append(bytes.Clone(value), stableChecksum(key, value)...))
 }
 
 // Get returns the candidate of the last vote. The result is not nil when there was a vote, because

@@ -11,7 +11,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 )
 
-func aBolt(t *testing.T) (*raftboltdb.BoltStore, string) {
+func newTestBolt(t *testing.T) (*raftboltdb.BoltStore, string) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), LogFile)
 	bolt, err := raftboltdb.NewBoltStore(path)
@@ -41,7 +41,7 @@ func vote(t *testing.T, s raft.StableStore, term uint64, candidate []byte) {
 // cut short, is noticed.
 func TestSlowTermAndVote(t *testing.T) {
 	t.Parallel()
-	bolt, path := aBolt(t)
+	bolt, path := newTestBolt(t)
 	s, err := openStable(bolt, path)
 	testkit.Must(t, err)
 	for _, key := range [][]byte{keyTerm, keyVoteTerm} {
@@ -60,11 +60,11 @@ func TestSlowTermAndVote(t *testing.T) {
 	for i, key := range stableKeys {
 		good, err := bolt.Get(key)
 		testkit.Must(t, err)
-		testkit.Golden(t, []string{"term", "vote", "committed"}[i], good)
+		testkit.CheckGolden(t, []string{"term", "vote", "committed"}[i], good)
 		refused := func(what string, b []byte) {
 			t.Helper()
 			testkit.Must(t, bolt.Set(key, b))
-			var corrupt *ErrCorruptLog
+			var corrupt *CorruptLogError
 			switch s, err := openStable(bolt, path); {
 			case errors.As(err, &corrupt), errors.Is(err, ErrNewerFormat):
 			default:
@@ -86,9 +86,9 @@ func TestSlowTermAndVote(t *testing.T) {
 
 // A process that ends between the library's two writes of a vote has not voted. The file holds the
 // previous vote, and no mixture.
-func TestNoHalfVote(t *testing.T) {
+func TestVoteIsWrittenAtomically(t *testing.T) {
 	t.Parallel()
-	bolt, path := aBolt(t)
+	bolt, path := newTestBolt(t)
 	s, err := openStable(bolt, path)
 	testkit.Must(t, err)
 	testkit.Must(t, s.SetUint64(keyTerm, 5))
@@ -106,9 +106,9 @@ func TestNoHalfVote(t *testing.T) {
 
 // A vote for an empty name is a vote. It must not be read back as nil, which the library treats as
 // no vote.
-func TestVoteForNoName(t *testing.T) {
+func TestVoteForEmptyCandidateIsStored(t *testing.T) {
 	t.Parallel()
-	bolt, path := aBolt(t)
+	bolt, path := newTestBolt(t)
 	s, err := openStable(bolt, path)
 	testkit.Must(t, err)
 	for _, none := range [][]byte{nil, {}} {

@@ -1,7 +1,7 @@
 // Package storage keeps Raft's data on disk: the log, the term and the vote, and the snapshots.
 //
 // It assumes that an fsync which returns is durable, and that only one process uses a directory
-// (Lock). It does not trust the data that it reads. Each entry, term, vote and snapshot has a
+// (LockDir). It does not trust the data that it reads. Each entry, term, vote and snapshot has a
 // checksum, and so has the description of a snapshot.
 //
 // It guarantees that a peer gets back the data that it wrote, or an error that names the damage. It
@@ -30,11 +30,11 @@ type Data struct {
 
 // Options are the options of Open.
 type Options struct {
-	// New says that the peer has never promised anything based on this data. Open then replaces a
+	// IsNewPeer says that the peer has never promised anything based on this data. Open then replaces a
 	// log file that a crash left without content.
-	New bool
-	// SnapshotBytes is the least total size of new entries after which Log.Grown receives a value: see
-	// Log.Snapshotted.
+	IsNewPeer bool
+	// SnapshotBytes is the least total size of new entries after which Log.SnapshotDue receives a value: see
+	// Log.SetSnapshotSize.
 	SnapshotBytes int64
 	// BeforeStore is called before entries, terms and votes are stored, for tests with slow or failing
 	// disks.
@@ -53,8 +53,8 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 	if err != nil {
 		return nil, err
 	}
-	if o.New {
-		if err := dropUnwritten(filepath.Join(dir, LogFile)); err != nil {
+	if o.IsNewPeer {
+		if err := removeIfUninitialized(filepath.Join(dir, LogFile)); err != nil {
 			return nil, err
 		}
 	}
@@ -62,7 +62,7 @@ func Open(ctx context.Context, dir string, o Options) (*Data, error) {
 	if err != nil {
 		return nil, err
 	}
-	log.before = o.BeforeStore
+	log.beforeStore = o.BeforeStore
 	err = log.dropDiverging(index, term)
 	if err == nil {
 		err = log.verify(ctx, index)
@@ -93,7 +93,7 @@ func (s *Snapshots) readNewest() (index, term uint64, err error) {
 		return 0, 0, err
 	}
 	for _, e := range entries {
-		if e.IsDir() && strings.HasSuffix(e.Name(), unfinished) { // a crash left it incomplete
+		if e.IsDir() && strings.HasSuffix(e.Name(), tempDirSuffix) { // a crash left it incomplete
 			if err := os.RemoveAll(filepath.Join(s.dir, e.Name())); err != nil {
 				return 0, 0, err
 			}
@@ -108,7 +108,7 @@ func (s *Snapshots) readNewest() (index, term uint64, err error) {
 		return 0, 0, err
 	}
 	defer func() { _ = rc.Close() }()
-	if _, _, err := ReadHead(rc); err != nil {
+	if _, _, err := ReadSnapshotHeader(rc); err != nil {
 		return 0, 0, fmt.Errorf("%s: %w", filepath.Join(s.dir, list[0].ID), err)
 	}
 	return meta.Index, meta.Term, nil

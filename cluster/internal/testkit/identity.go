@@ -67,20 +67,20 @@ func (a *Authority) Identity(t testing.TB, id string) *Identity {
 	return &Identity{tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, a}
 }
 
-// Server returns a configuration that requires a client certificate of the same authority.
-func (s *Identity) Server() *tls.Config {
+// ServerTLS returns a configuration that requires a client certificate of the same authority.
+func (s *Identity) ServerTLS() *tls.Config {
 	return &tls.Config{Certificates: []tls.Certificate{s.Certificate}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: s.ca.pool}
 }
 
-// Client returns a configuration that accepts only the peer id.
-func (s *Identity) Client(id string) *tls.Config {
+// ClientTLS returns a configuration that accepts only the peer id.
+func (s *Identity) ClientTLS(id string) *tls.Config {
 	return &tls.Config{
 		Certificates: []tls.Certificate{s.Certificate}, InsecureSkipVerify: true,
 		VerifyConnection: func(cs tls.ConnectionState) error {
 			if _, err := cs.PeerCertificates[0].Verify(x509.VerifyOptions{Roots: s.ca.pool, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}); err != nil {
 				return err
 			}
-			if got, err := s.Peer(cs); err != nil || got != id {
+			if got, err := s.PeerID(cs); err != nil || got != id {
 				return fmt.Errorf("it is %q, not %q", got, id)
 			}
 			return nil
@@ -91,8 +91,8 @@ func (s *Identity) Client(id string) *tls.Config {
 // Changed returns nil: the authority does not change.
 func (s *Identity) Changed() <-chan struct{} { return nil }
 
-// Peer returns the id in the certificate of the other side.
-func (s *Identity) Peer(cs tls.ConnectionState) (string, error) {
+// PeerID returns the id in the certificate of the other side.
+func (s *Identity) PeerID(cs tls.ConnectionState) (string, error) {
 	if len(cs.PeerCertificates) == 0 || len(cs.PeerCertificates[0].URIs) != 1 {
 		return "", errors.New("no SPIFFE id")
 	}

@@ -22,11 +22,11 @@ func Must(t testing.TB, err error) {
 // Eventually waits until ok returns true. The test fails after 20 seconds.
 func Eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
-	EventuallyAt(t, 5*time.Millisecond, what, ok)
+	EventuallyEvery(t, 5*time.Millisecond, what, ok)
 }
 
-// EventuallyAt does the same as Eventually, but calls ok at the given interval.
-func EventuallyAt(t testing.TB, every time.Duration, what string, ok func() bool) {
+// EventuallyEvery does the same as Eventually, but calls ok at the given interval.
+func EventuallyEvery(t testing.TB, every time.Duration, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(time.Minute) // a busy machine with the race detector is slow
 	for !ok() {
@@ -39,9 +39,9 @@ func EventuallyAt(t testing.TB, every time.Duration, what string, ok func() bool
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// Golden compares b with testdata/NAME.hex. Such a file pins bytes that outlive a process: files on
+// CheckGolden compares b with testdata/NAME.hex. Such a file pins bytes that outlive a process: files on
 // disks, and messages that peers of another version read.
-func Golden(t *testing.T, name string, b []byte) {
+func CheckGolden(t *testing.T, name string, b []byte) {
 	t.Helper()
 	path := filepath.Join("testdata", name+".hex")
 	now := "# " + name + "\n" + hex.Dump(b)

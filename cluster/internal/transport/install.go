@@ -22,16 +22,16 @@ import (
 const (
 	spoolFile = "install.spool" // removed as soon as it is open
 	// Snapshots in a row, without following the log in between, that raise an alarm.
-	installsLoop = 3
-	spoolReserve = 64 << 20 // free bytes of disk that an install leaves for the log
+	installLoopThreshold = 3
+	spoolReserveBytes    = 64 << 20 // free bytes of disk that an install leaves for the log
 )
 
 var (
-	errSuperseded = errors.New("the leader has sent a newer snapshot meanwhile")
-	errShort      = errors.New("the stream of the snapshot ended early")
+	errSuperseded        = errors.New("the leader has sent a newer snapshot meanwhile")
+	errSnapshotTruncated = errors.New("the stream of the snapshot ended early")
 )
 
-// installs receives snapshots for Raft. The library would read them from the network in its main
+// snapshotInstaller receives snapshots for Raft. The library would read them from the network in its main
 // loop, and would handle no other message until the end. Here the snapshot goes to a file first,
 // and the main loop gets the file. So the loop is busy only for a local copy and the state
 // machine's Restore. The responder answers the leader's heartbeats meanwhile.
@@ -45,19 +45,19 @@ var (
 // begin again and again. A peer also never goes back to a snapshot that is older than its state.
 //
 // Safe for concurrent use.
-type installs struct {
+type snapshotInstaller struct {
 	Options
 	out  chan<- raft.RPC // to the main loop
 	done <-chan struct{} // closed when the transport has closed
 
-	taken    storage.Counter
-	failures atomic.Uint64
+	installed storage.SnapshotCounter
+	failures  atomic.Uint64
 
-	mu   sync.Mutex // guards the fields below
-	raft *install   // install that Raft has, or that is offered to Raft
-	busy bool       // the main loop has accepted raft
-	next *install   // install that is being received, or waits for Raft
-	row  int        // snapshots installed or failed since this peer last followed the log
+	mu           sync.Mutex       // guards the fields below
+	current      *snapshotInstall // install that Raft has, or that is offered to Raft
+	isInstalling bool             // the main loop has accepted raft
+	pending      *snapshotInstall // install that is being received, or waits for Raft
+	consecutive  int              // snapshots installed or failed since this peer last followed the log
 }
 
 // installKey is equal for two requests for the same snapshot.
@@ -67,42 +67,42 @@ type installKey struct {
 	size                  int64
 }
 
-type install struct {
-	key     installKey
-	begun   time.Time
-	file    *os.File
-	spooled bool          // the whole snapshot is in file; guarded by installs.mu
-	gone    chan struct{} // closed when a newer install replaces this one
-	done    chan struct{} // closed when resp is set
-	resp    raft.RPCResponse
+type snapshotInstall struct {
+	key        installKey
+	startedAt  time.Time
+	file       *os.File
+	spooled    bool          // the whole snapshot is in file; guarded by installs.mu
+	superseded chan struct{} // closed when a newer install replaces this one
+	done       chan struct{} // closed when resp is set
+	resp       raft.RPCResponse
 }
 
-// Installs returns the number of snapshots that Raft installed from a leader, and the number of
+// InstallStats returns the number of snapshots that Raft installed from a leader, and the number of
 // attempts that failed.
-func (t *Transport) Installs() (taken storage.Counted, failures uint64) {
-	return t.installs.taken.Read(), t.installs.failures.Load()
+func (t *Transport) InstallStats() (taken storage.SnapshotStats, failures uint64) {
+	return t.installer.installed.Read(), t.installer.failures.Load()
 }
 
-// Installing reports whether Raft's main loop is installing a snapshot. An install that the loop
+// IsInstalling reports whether Raft's main loop is installing a snapshot. An install that the loop
 // has not accepted yet does not count, because the loop must accept messages.
-func (t *Transport) Installing() bool {
-	t.installs.mu.Lock()
-	defer t.installs.mu.Unlock()
-	return t.installs.busy
+func (t *Transport) IsInstalling() bool {
+	t.installer.mu.Lock()
+	defer t.installer.mu.Unlock()
+	return t.installer.isInstalling
 }
 
 // Install handles an InstallSnapshot request, and answers it later.
 func (t *Transport) Install(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
-	t.installs.take(rpc, req)
+	t.installer.handleRequest(rpc, req)
 }
 
-func (s *installs) take(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
-	if !s.Begin() {
+func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
+	if !s.AddGoroutine() {
 		rpc.Respond(nil, mux.ErrStopped)
 		return
 	}
 	go func() {
-		defer s.End()
+		defer s.GoroutineDone()
 		resp, joined := s.run(rpc.Reader, req)
 		// The connection is used again after the answer. The rest of the stream must not be read as
 		// requests.
@@ -114,7 +114,7 @@ func (s *installs) take(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
 			if resp.Error != nil {
 				s.failures.Add(1)
 			}
-			s.again(resp.Error)
+			s.recordAttempt(resp.Error)
 		}
 		if resp.Error != nil {
 			s.Log.Warn("a snapshot was not installed", "from", string(req.ID), "index", req.LastLogIndex, "bytes", req.Size, "reason", resp.Error)
@@ -125,41 +125,41 @@ func (s *installs) take(rpc raft.RPC, req *raft.InstallSnapshotRequest) {
 
 // run installs the snapshot. joined reports that resp is the answer to another request for the same
 // snapshot.
-func (s *installs) run(stream io.Reader, req *raft.InstallSnapshotRequest) (resp raft.RPCResponse, joined bool) {
+func (s *snapshotInstaller) run(stream io.Reader, req *raft.InstallSnapshotRequest) (resp raft.RPCResponse, joined bool) {
 	key := installKey{string(req.ID), req.Term, req.LastLogIndex, req.LastLogTerm, req.Size}
-	if resp, ok := s.known(key); ok {
+	if resp, ok := s.respondIfApplied(key); ok {
 		return resp, true
 	}
-	mine, same, err := s.open(key)
+	mine, same, err := s.createSpool(key)
 	switch {
 	case err != nil:
 		return raft.RPCResponse{Error: err}, false
 	case same != nil:
 		_, _ = io.Copy(io.Discard, stream)
-		return s.join(same), true
+		return s.waitFor(same), true
 	}
 	defer func() { _ = mine.file.Close() }()
 	n, err := io.Copy(mine.file, io.LimitReader(stream, req.Size))
 	if err == nil && n != req.Size {
-		err = fmt.Errorf("%w: %d of %d bytes", errShort, n, req.Size)
+		err = fmt.Errorf("%w: %d of %d bytes", errSnapshotTruncated, n, req.Size)
 	}
 	if err == nil {
 		_, err = mine.file.Seek(0, io.SeekStart)
 	}
-	if s.turn(mine, err) {
-		s.hand(mine, req)
+	if s.acquire(mine, err) {
+		s.handToRaft(mine, req)
 	}
 	return mine.resp, false
 }
 
-// known answers with success when this peer has the entries of the snapshot already. Its state
+// respondIfApplied answers with success when this peer has the entries of the snapshot already. Its state
 // machine has applied everything up to the snapshot's index. Those entries are committed, and so is
 // the content of any leader's snapshot.
 //
 // The sender must be in this peer's term, which is read last. Otherwise the main loop must learn of
 // the sender's newer term, or the sender of this peer's.
-func (s *installs) known(key installKey) (raft.RPCResponse, bool) {
-	r, ok := s.Peek()
+func (s *snapshotInstaller) respondIfApplied(key installKey) (raft.RPCResponse, bool) {
+	r, ok := s.RaftState()
 	if !ok || r.AppliedIndex() < key.index || r.CurrentTerm() != key.term {
 		return raft.RPCResponse{}, false
 	}
@@ -168,31 +168,31 @@ func (s *installs) known(key installKey) (raft.RPCResponse, bool) {
 	}}, true
 }
 
-// open creates the file for the snapshot key. When the same snapshot is in progress, it returns
+// createSpool creates the file for the snapshot key. When the same snapshot is in progress, it returns
 // that install as same instead. It replaces any other install that waits.
-func (s *installs) open(key installKey) (mine, same *install, err error) {
+func (s *snapshotInstaller) createSpool(key installKey) (mine, same *snapshotInstall, err error) {
 	// The disk is the only limit, because a peer must accept any snapshot that another peer has.
 	if key.size < 0 || key.size > math.MaxInt64/4 {
 		return nil, nil, fmt.Errorf("%w: snapshot of %d bytes", mux.ErrTooLarge, key.size)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.raft != nil && s.raft.key == key {
-		return nil, s.raft, nil
+	if s.current != nil && s.current.key == key {
+		return nil, s.current, nil
 	}
-	if s.next != nil && s.next.key == key && s.next.spooled {
-		return nil, s.next, nil
+	if s.pending != nil && s.pending.key == key && s.pending.spooled {
+		return nil, s.pending, nil
 	}
-	if s.next != nil && s.next.key.term > key.term {
+	if s.pending != nil && s.pending.key.term > key.term {
 		return nil, nil, errSuperseded
 	}
-	if s.next != nil {
-		close(s.next.gone)
-		_ = s.next.file.Close() // ends the copy, and frees the disk space
-		s.next = nil
+	if s.pending != nil {
+		close(s.pending.superseded)
+		_ = s.pending.file.Close() // ends the copy, and frees the disk space
+		s.pending = nil
 	}
 	// Raft makes its own copy, so twice the size is needed.
-	if err := room(s.Dir, 2*key.size+spoolReserve); err != nil {
+	if err := checkDiskSpace(s.Dir, 2*key.size+spoolReserveBytes); err != nil {
 		return nil, nil, err
 	}
 	path := filepath.Join(s.Dir, spoolFile)
@@ -204,11 +204,11 @@ func (s *installs) open(key installKey) (mine, same *install, err error) {
 		_ = f.Close()
 		return nil, nil, err
 	}
-	s.next = &install{key: key, begun: time.Now(), file: f, gone: make(chan struct{}), done: make(chan struct{})}
-	return s.next, nil, nil
+	s.pending = &snapshotInstall{key: key, startedAt: time.Now(), file: f, superseded: make(chan struct{}), done: make(chan struct{})}
+	return s.pending, nil, nil
 }
 
-func room(dir string, need int64) error {
+func checkDiskSpace(dir string, need int64) error {
 	var fs unix.Statfs_t
 	if err := unix.Statfs(dir, &fs); err != nil {
 		return err
@@ -219,7 +219,7 @@ func room(dir string, need int64) error {
 	return nil
 }
 
-func (s *installs) join(same *install) raft.RPCResponse {
+func (s *snapshotInstaller) waitFor(same *snapshotInstall) raft.RPCResponse {
 	select {
 	case <-same.done:
 		return same.resp
@@ -228,45 +228,45 @@ func (s *installs) join(same *install) raft.RPCResponse {
 	}
 }
 
-// turn waits until Raft has no other install. It returns false when mine must not go to Raft,
+// acquire waits until Raft has no other install. It returns false when mine must not go to Raft,
 // because of err or because a newer install replaced it.
-func (s *installs) turn(mine *install, err error) bool {
+func (s *snapshotInstaller) acquire(mine *snapshotInstall, err error) bool {
 	for {
 		s.mu.Lock()
-		before := s.raft
+		before := s.current
 		select {
-		case <-mine.gone:
+		case <-mine.superseded:
 			err = errSuperseded
 		default:
 		}
 		if err != nil {
-			if s.next == mine {
-				s.next = nil
+			if s.pending == mine {
+				s.pending = nil
 			}
 			s.mu.Unlock()
-			mine.settle(raft.RPCResponse{Error: err})
+			mine.finish(raft.RPCResponse{Error: err})
 			return false
 		}
 		mine.spooled = true
 		if before == nil {
-			s.raft, s.next = mine, nil
+			s.current, s.pending = mine, nil
 			s.mu.Unlock()
 			return true
 		}
 		s.mu.Unlock()
 		select {
 		case <-before.done:
-		case <-mine.gone:
+		case <-mine.superseded:
 		case <-s.done:
 			err = mux.ErrStopped
 		}
 	}
 }
 
-// hand gives mine to the main loop, and waits for its answer.
-func (s *installs) hand(mine *install, req *raft.InstallSnapshotRequest) {
-	resp, ok := s.known(mine.key)
-	if err := s.Admits(mine.key.index, mine.key.lastTerm); err != nil && !ok {
+// handToRaft gives mine to the main loop, and waits for its answer.
+func (s *snapshotInstaller) handToRaft(mine *snapshotInstall, req *raft.InstallSnapshotRequest) {
+	resp, ok := s.respondIfApplied(mine.key)
+	if err := s.ValidateSnapshot(mine.key.index, mine.key.lastTerm); err != nil && !ok {
 		resp, ok = raft.RPCResponse{Error: err}, true
 	}
 	if !ok {
@@ -275,7 +275,7 @@ func (s *installs) hand(mine *install, req *raft.InstallSnapshotRequest) {
 		select {
 		case s.out <- raft.RPC{Command: req, Reader: mine.file, RespChan: answer}:
 			s.mu.Lock()
-			s.busy = true
+			s.isInstalling = true
 			s.mu.Unlock()
 			select {
 			case resp = <-answer:
@@ -284,22 +284,22 @@ func (s *installs) hand(mine *install, req *raft.InstallSnapshotRequest) {
 		case <-s.done:
 		}
 		if r, is := resp.Response.(*raft.InstallSnapshotResponse); is && r.Success && resp.Error == nil {
-			s.taken.Note(time.Since(mine.begun), mine.key.size)
-			s.Installed(mine.key.index, mine.key.lastTerm)
+			s.installed.Record(time.Since(mine.startedAt), mine.key.size)
+			s.OnInstalled(mine.key.index, mine.key.lastTerm)
 		}
 	}
 	s.mu.Lock()
-	s.raft, s.busy = nil, false
+	s.current, s.isInstalling = nil, false
 	s.mu.Unlock()
-	mine.settle(resp)
+	mine.finish(resp)
 }
 
-// again counts one more snapshot without following the log in between. It raises an alarm after
-// installsLoop snapshots.
-func (s *installs) again(err error) {
+// recordAttempt counts one more snapshot without following the log in between. It raises an alarm after
+// installLoopThreshold snapshots.
+func (s *snapshotInstaller) recordAttempt(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.row++; s.row < installsLoop {
+	if s.consecutive++; s.consecutive < installLoopThreshold {
 		return
 	}
 	why := "the leader compacts its log faster than a snapshot is sent and restored"
@@ -307,25 +307,25 @@ func (s *installs) again(err error) {
 		why = "the last one failed: " + err.Error()
 	}
 	s.Alarms.Raise(alarm.SnapshotLoop, fmt.Sprintf("%d snapshots in a row, and this peer never got to follow the leader's log (%s): "+
-		"look at this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log", s.row, why))
+		"look at this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log", s.consecutive, why))
 }
 
-func (i *install) settle(resp raft.RPCResponse) {
+func (i *snapshotInstall) finish(resp raft.RPCResponse) {
 	i.resp = resp
 	close(i.done)
 }
 
-// follows ends the alarm when this peer follows the log again. The leader's entries must connect to
+// clearAlarmIfCaughtUp ends the alarm when this peer follows the log again. The leader's entries must connect to
 // this peer's log, and reach the leader's commit index.
-func (s *installs) follows(req *raft.AppendEntriesRequest) {
+func (s *snapshotInstaller) clearAlarmIfCaughtUp(req *raft.AppendEntriesRequest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.row == 0 || req.LeaderCommitIndex == 0 || req.PrevLogEntry+uint64(len(req.Entries)) < req.LeaderCommitIndex {
+	if s.consecutive == 0 || req.LeaderCommitIndex == 0 || req.PrevLogEntry+uint64(len(req.Entries)) < req.LeaderCommitIndex {
 		return
 	}
-	if r, ok := s.Peek(); !ok || req.PrevLogEntry > r.LastIndex() {
+	if r, ok := s.RaftState(); !ok || req.PrevLogEntry > r.LastIndex() {
 		return
 	}
-	s.row = 0
+	s.consecutive = 0
 	s.Alarms.Clear(alarm.SnapshotLoop)
 }

@@ -29,40 +29,40 @@ import (
 // concurrent use.
 type Transport struct {
 	*heartbeat.Transport
-	// Mute stops all messages to followers, so that another peer can lead.
-	Mute     atomic.Bool
-	Advances atomic.Uint64 // messages with entries that followers accepted
-	Commit   atomic.Uint64 // greatest index that a leader reported as committed
+	// Muted stops all messages to followers, so that another peer can lead.
+	Muted           atomic.Bool
+	AcceptedAppends atomic.Uint64 // messages with entries that followers accepted
+	LeaderCommit    atomic.Uint64 // greatest index that a leader reported as committed
 
 	wg     sync.WaitGroup // running probes; none begins after Close
 	mu     sync.Mutex     // guards closed and probe
 	closed bool
 	probe  chan struct{} // result of the probe in flight, or nil
 
-	installs *installs
-	contacts sync.Map // raft.ServerID → *Contact
+	installer *snapshotInstaller
+	followers sync.Map // raft.ServerID → *FollowerStats
 }
 
 // Options are the options of New.
 type Options struct {
-	Grace time.Duration                 // time for which heartbeats are answered without the main loop
-	Peek  func() (heartbeat.Peek, bool) // reads the state of Raft that a heartbeat is answered from
+	Grace     time.Duration                      // time for which heartbeats are answered without the main loop
+	RaftState func() (heartbeat.RaftState, bool) // reads the state of Raft that a heartbeat is answered from
 
-	Dir       string                         // directory for snapshots before Raft gets them
-	Begin     func() bool                    // counts a new goroutine; returns false when the peer stops
-	End       func()                         // reports the end of a goroutine that Begin counted
-	Admits    func(index, term uint64) error // returns why Raft must not install a snapshot
-	Installed func(index, term uint64)       // called after Raft has installed a snapshot
-	Log       *slog.Logger
-	Alarms    *alarm.Set
+	Dir              string                         // directory for snapshots before Raft gets them
+	AddGoroutine     func() bool                    // counts a new goroutine; returns false when the peer stops
+	GoroutineDone    func()                         // reports the end of a goroutine that AddGoroutine counted
+	ValidateSnapshot func(index, term uint64) error // returns why Raft must not install a snapshot
+	OnInstalled      func(index, term uint64)       // called after Raft has installed a snapshot
+	Log              *slog.Logger
+	Alarms           *alarm.Set
 }
 
-var errMute = errors.New("this leader's disk hangs; another peer should lead")
+var errMuted = errors.New("this leader's disk hangs; another peer should lead")
 
 // New returns a transport that uses the library's transport inner.
 func New(inner *raft.NetworkTransport, o Options) *Transport {
-	t := &Transport{Transport: heartbeat.New(inner, o.Grace, o.Peek)}
-	t.installs = &installs{Options: o, out: t.Loop(), done: t.Done()}
+	t := &Transport{Transport: heartbeat.New(inner, o.Grace, o.RaftState)}
+	t.installer = &snapshotInstaller{Options: o, out: t.MainLoop(), done: t.Done()}
 	t.Run(t.intercept)
 	return t
 }
@@ -72,38 +72,38 @@ func New(inner *raft.NetworkTransport, o Options) *Transport {
 func (t *Transport) intercept(rpc raft.RPC) (taken bool) {
 	switch req := rpc.Command.(type) {
 	case *raft.InstallSnapshotRequest:
-		raise(&t.Commit, req.LastLogIndex)
+		storeMax(&t.LeaderCommit, req.LastLogIndex)
 		t.Install(rpc, req)
 		return true
 	case *raft.AppendEntriesRequest:
-		raise(&t.Commit, req.LeaderCommitIndex)
-		t.installs.follows(req)
+		storeMax(&t.LeaderCommit, req.LeaderCommitIndex)
+		t.installer.clearAlarmIfCaughtUp(req)
 	}
 	return false
 }
 
 // AppendEntries sends entries or a heartbeat to a follower.
 func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
-	if t.Mute.Load() {
-		return errMute
+	if t.Muted.Load() {
+		return errMuted
 	}
 	// The library continues after the last entry that req has when this method returns.
-	req.Entries = fitting(req.Entries)
+	req.Entries = limitBatchSize(req.Entries)
 	err := t.NetworkTransport.AppendEntries(id, target, req, resp)
 	if err != nil {
 		return err
 	}
-	c := t.Contact(id)
+	c := t.FollowerStats(id)
 	// This is a heartbeat, which the follower may answer without its main loop.
 	if req.PrevLogEntry == 0 && req.LeaderCommitIndex == 0 {
-		c.Beats.Add(1)
+		c.Heartbeats.Add(1)
 		return nil
 	}
-	c.Answers.Add(1)
+	c.Responses.Add(1)
 	if resp.Success {
-		c.Reached.Store(req.PrevLogEntry + uint64(len(req.Entries)))
+		c.MatchIndex.Store(req.PrevLogEntry + uint64(len(req.Entries)))
 		if len(req.Entries) > 0 {
-			t.Advances.Add(1)
+			t.AcceptedAppends.Add(1)
 		}
 	}
 	return nil
@@ -113,8 +113,8 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 // A single larger entry is still sent.
 const maxAppendBytes = 2 << 20
 
-// fitting returns the first entries that fit in one message.
-func fitting(entries []*raft.Log) []*raft.Log {
+// limitBatchSize returns the first entries that fit in one message.
+func limitBatchSize(entries []*raft.Log) []*raft.Log {
 	size := 0
 	for i, e := range entries {
 		if size += len(e.Data); size > maxAppendBytes && i > 0 {
@@ -124,20 +124,20 @@ func fitting(entries []*raft.Log) []*raft.Log {
 	return entries
 }
 
-// Contact holds a follower's answers to this leader.
-type Contact struct {
-	Beats   atomic.Uint64 // heartbeats that the follower answered
-	Answers atomic.Uint64 // other messages, which the follower's main loop answered
-	Reached atomic.Uint64 // index up to which the follower's log equals this leader's
+// FollowerStats holds a follower's answers to this leader.
+type FollowerStats struct {
+	Heartbeats atomic.Uint64 // heartbeats that the follower answered
+	Responses  atomic.Uint64 // other messages, which the follower's main loop answered
+	MatchIndex atomic.Uint64 // index up to which the follower's log equals this leader's
 }
 
-// Contact returns the counters for the follower id.
-func (t *Transport) Contact(id raft.ServerID) *Contact {
-	c, ok := t.contacts.Load(id)
+// FollowerStats returns the counters for the follower id.
+func (t *Transport) FollowerStats(id raft.ServerID) *FollowerStats {
+	c, ok := t.followers.Load(id)
 	if !ok {
-		c, _ = t.contacts.LoadOrStore(id, new(Contact))
+		c, _ = t.followers.LoadOrStore(id, new(FollowerStats))
 	}
-	return c.(*Contact)
+	return c.(*FollowerStats)
 }
 
 // Probe checks that the main loop works. It sends a message with a protocol version that does not
@@ -154,7 +154,7 @@ func (t *Transport) Probe() <-chan struct{} {
 		return alive
 	}
 	t.wg.Go(func() {
-		if !t.Offer(raft.RPC{Command: &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax + 1}}, RespChan: answer}) {
+		if !t.Deliver(raft.RPC{Command: &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax + 1}}, RespChan: answer}) {
 			return
 		}
 		select {
@@ -179,7 +179,7 @@ func (t *Transport) Close() error {
 	return err
 }
 
-// TimeoutNow asks a peer to start an election at once, and waits at most TakeOverTimeout for that.
+// TimeoutNow asks a peer to start an election at once, and waits at most TransferTimeout for that.
 // The library would wait for ten seconds, and the leader can do nothing else meanwhile
 // (hashicorp/raft#696). A peer that gets the message later starts its election later, like any
 // other candidate.
@@ -187,23 +187,23 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args
 	answer := new(raft.TimeoutNowResponse)
 	done := make(chan error, 1)
 	go func() { done <- t.NetworkTransport.TimeoutNow(id, target, args, answer) }()
-	timer := time.NewTimer(TakeOverTimeout)
+	timer := time.NewTimer(TransferTimeout)
 	defer timer.Stop()
 	select {
 	case err := <-done:
 		*resp = *answer
 		return err
 	case <-timer.C:
-		return fmt.Errorf("%w (%s)", mux.ErrSilentPeer, id)
+		return fmt.Errorf("%w (%s)", mux.ErrTransferTargetNotReady, id)
 	}
 }
 
-// TakeOverTimeout limits two waits for the peer that should lead. The first lasts until the peer
+// TransferTimeout limits two waits for the peer that should lead. The first lasts until the peer
 // has the whole log, and the second until it answers that it starts an election.
-const TakeOverTimeout = time.Second
+const TransferTimeout = time.Second
 
-// raise increases v to the value to. It never decreases v.
-func raise(v *atomic.Uint64, to uint64) {
+// storeMax increases v to the value to. It never decreases v.
+func storeMax(v *atomic.Uint64, to uint64) {
 	for old := v.Load(); to > old && !v.CompareAndSwap(old, to); old = v.Load() {
 	}
 }

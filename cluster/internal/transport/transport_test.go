@@ -35,25 +35,25 @@ func (f fixedRaft) LastIndex() uint64    { return 42 }
 func (f fixedRaft) CurrentTerm() uint64  { return f.term }
 func (f fixedRaft) AppliedIndex() uint64 { return 40 }
 
-// deafStream neither dials nor accepts, until it is closed.
-type deafStream struct {
+// idleStream neither dials nor accepts, until it is closed.
+type idleStream struct {
 	net.Listener
 }
 
-func (deafStream) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) {
+func (idleStream) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) {
 	return nil, mux.ErrStopped
 }
 
-func newDeafTransport(t *testing.T, grace time.Duration, p func() (heartbeat.Peek, bool)) *Transport {
+func newIdleTransport(t *testing.T, grace time.Duration, p func() (heartbeat.RaftState, bool)) *Transport {
 	quiet := slog.New(slog.DiscardHandler)
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)
 	inner := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream: deafStream{ln}, MaxPool: 1, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger(),
+		Stream: idleStream{ln}, MaxPool: 1, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger(),
 	})
 	tr := New(inner, Options{
-		Grace: grace, Peek: p, Dir: t.TempDir(), Begin: func() bool { return true }, End: func() {},
-		Log: quiet, Alarms: alarm.NewSet(quiet), Admits: func(uint64, uint64) error { return nil }, Installed: func(uint64, uint64) {},
+		Grace: grace, RaftState: p, Dir: t.TempDir(), AddGoroutine: func() bool { return true }, GoroutineDone: func() {},
+		Log: quiet, Alarms: alarm.NewSet(quiet), ValidateSnapshot: func(uint64, uint64) error { return nil }, OnInstalled: func(uint64, uint64) {},
 	})
 	t.Cleanup(func() { _ = tr.Close() })
 	return tr
@@ -66,7 +66,7 @@ type loop struct {
 }
 
 func newLoop(t *testing.T, applied *fixedRaft) *loop {
-	tr := newDeafTransport(t, time.Minute, func() (heartbeat.Peek, bool) { return *applied, true })
+	tr := newIdleTransport(t, time.Minute, func() (heartbeat.RaftState, bool) { return *applied, true })
 	l := &loop{tr, make(chan raft.RPC)}
 	go func() {
 		for {
@@ -124,10 +124,10 @@ func TestInstallsGoThroughAFile(t *testing.T) {
 	if !succeeded(<-answer) || !succeeded(<-again) {
 		t.Error("refused")
 	}
-	if taken, _ := l.tr.Installs(); taken.Count != 1 {
+	if taken, _ := l.tr.InstallStats(); taken.Count != 1 {
 		t.Errorf("counted %d", taken.Count)
 	}
-	entries, err := os.ReadDir(l.tr.installs.Dir)
+	entries, err := os.ReadDir(l.tr.installer.Dir)
 	testkit.Must(t, err)
 	if len(entries) > 0 {
 		t.Errorf("left behind: %v", entries)
@@ -144,7 +144,7 @@ func TestInstallsThatAreNotForRaft(t *testing.T) {
 		index       uint64
 		want        error
 	}{
-		{"short", 10, 11, 100, errShort},
+		{"short", 10, 11, 100, errSnapshotTruncated},
 		{"too large", 10, 1 << 62, 100, mux.ErrTooLarge},
 		{"negative", 0, -1, 100, mux.ErrTooLarge},
 		{"known", 10, 10, 40, nil},
@@ -214,15 +214,15 @@ func TestNewestInstallWins(t *testing.T) {
 func TestAlarmForAnInstallLoop(t *testing.T) {
 	t.Parallel()
 	l := newLoop(t, &fixedRaft{raft.Follower, "l", 7}) // its log ends at index 42
-	for i := range uint64(installsLoop) {
-		if a := l.tr.installs.Alarms.List(); len(a) > 0 {
+	for i := range uint64(installLoopThreshold) {
+		if a := l.tr.installer.Alarms.List(); len(a) > 0 {
 			t.Errorf("after %d: %v", i, a)
 		}
 		answer := l.send(strings.NewReader("x"), 100+i, 1)
 		l.finish(<-l.got)
 		<-answer
 	}
-	if a := l.tr.installs.Alarms.List(); len(a) != 1 || a[0].Kind != alarm.SnapshotLoop {
+	if a := l.tr.installer.Alarms.List(); len(a) != 1 || a[0].Kind != alarm.SnapshotLoop {
 		t.Errorf("alarms %v", a)
 	}
 	for _, req := range []*raft.AppendEntriesRequest{
@@ -232,19 +232,19 @@ func TestAlarmForAnInstallLoop(t *testing.T) {
 		// This message does not reach the commit index.
 		{Term: 7, PrevLogEntry: 40, Entries: make([]*raft.Log, 5), LeaderCommitIndex: 50},
 	} {
-		l.tr.installs.follows(req)
-		if len(l.tr.installs.Alarms.List()) != 1 {
+		l.tr.installer.clearAlarmIfCaughtUp(req)
+		if len(l.tr.installer.Alarms.List()) != 1 {
 			t.Errorf("%+v ended the alarm", req)
 		}
 	}
-	l.tr.installs.follows(&raft.AppendEntriesRequest{Term: 7, PrevLogEntry: 42, LeaderCommitIndex: 42})
-	if a := l.tr.installs.Alarms.List(); len(a) != 0 {
+	l.tr.installer.clearAlarmIfCaughtUp(&raft.AppendEntriesRequest{Term: 7, PrevLogEntry: 42, LeaderCommitIndex: 42})
+	if a := l.tr.installer.Alarms.List(); len(a) != 0 {
 		t.Errorf("alarms %v", a)
 	}
 }
 
 // A message has at least one entry. It has further entries only when they fit.
-func TestEntriesOfAMessage(t *testing.T) {
+func TestAppendEntriesSizeIsLimited(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
 		sizes []int
@@ -254,7 +254,7 @@ func TestEntriesOfAMessage(t *testing.T) {
 		for _, size := range tc.sizes {
 			entries = append(entries, &raft.Log{Data: make([]byte, size)})
 		}
-		if got := len(fitting(entries)); got != tc.want {
+		if got := len(limitBatchSize(entries)); got != tc.want {
 			t.Errorf("%d entries of %v, want %d", got, tc.sizes, tc.want)
 		}
 	}

@@ -16,18 +16,18 @@ import (
 
 // Errors about credentials.
 var (
-	ErrNoKey   = errors.New("there is no such access key")
-	ErrToken   = errors.New("the session token is not valid")
-	ErrExpired = errors.New("the session has ended")
+	ErrUnknownAccessKey = errors.New("there is no such access key")
+	ErrInvalidToken     = errors.New("the session token is not valid")
+	ErrSessionExpired   = errors.New("the session has ended")
 )
 
-// Sessions is the key from which all gateways derive temporary credentials, so none has to store them.
+// SessionKey is the key from which all gateways derive temporary credentials, so none has to store them.
 //
 // A token has the SPIFFE id and the end of its session, and a MAC of both with the access key's id.
 // The secret is another MAC of the same. A token alone is therefore worth nothing.
-type Sessions []byte
+type SessionKey []byte
 
-var encoding = base64.RawURLEncoding
+var tokenEncoding = base64.RawURLEncoding
 
 // MAC returns the HMAC-SHA-256 of a text.
 func MAC(key []byte, text string) []byte {
@@ -36,28 +36,28 @@ func MAC(key []byte, text string) []byte {
 	return mac.Sum(nil)
 }
 
-func (s Sessions) derive(purpose, key, claims string) string {
-	return encoding.EncodeToString(MAC(s, fmt.Sprintf("%s %q %q", purpose, key, claims)))
+func (s SessionKey) derive(purpose, key, claims string) string {
+	return tokenEncoding.EncodeToString(MAC(s, fmt.Sprintf("%s %q %q", purpose, key, claims)))
 }
 
-// Begin returns the credentials of a new session.
-func (s Sessions) Begin(spiffeID string, end time.Time) objects.Credentials {
+// IssueCredentials returns the credentials of a new session.
+func (s SessionKey) IssueCredentials(spiffeID string, end time.Time) objects.Credentials {
 	key := "ASIA" + rand.Text()[:16] // as AWS names temporary keys
-	claims := encoding.EncodeToString(fmt.Appendf(nil, "%d %s", end.Unix(), spiffeID))
+	claims := tokenEncoding.EncodeToString(fmt.Appendf(nil, "%d %s", end.Unix(), spiffeID))
 	return objects.Credentials{Version: 1, AccessKeyID: key, SecretAccessKey: s.derive("secret", key, claims),
 		SessionToken: claims + "." + s.derive("token", key, claims), Expiration: time.Unix(end.Unix(), 0).UTC()}
 }
 
-// Open returns the identity and the secret of a session. Errors: ErrToken, ErrExpired.
-func (s Sessions) Open(key, token string, now time.Time) (spiffeID, secret string, err error) {
+// VerifyToken returns the identity and the secret of a session. Errors: ErrInvalidToken, ErrSessionExpired.
+func (s SessionKey) VerifyToken(key, token string, now time.Time) (spiffeID, secret string, err error) {
 	claims, mac, _ := strings.Cut(token, ".")
 	if len(s) == 0 || !hmac.Equal([]byte(mac), []byte(s.derive("token", key, claims))) {
-		return "", "", ErrToken
+		return "", "", ErrInvalidToken
 	}
-	text, _ := encoding.DecodeString(claims) // Begin has written it
+	text, _ := tokenEncoding.DecodeString(claims) // Begin has written it
 	seconds, spiffeID, _ := strings.Cut(string(text), " ")
 	if end, _ := strconv.ParseInt(seconds, 10, 64); now.Unix() >= end {
-		return "", "", ErrExpired
+		return "", "", ErrSessionExpired
 	}
 	return spiffeID, s.derive("secret", key, claims), nil
 }

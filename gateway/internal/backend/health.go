@@ -18,95 +18,95 @@ type Health int
 
 // The kinds of health.
 const (
-	Good      Health = iota
-	Slow             // answers late, or asks for fewer requests
-	Lying            // has returned wrong bytes, or lost a copy
-	Full             // has no room
-	Skewed           // its clock and the gateway's differ
-	Forbidden        // refuses the credentials
-	Down             // does not answer, or fails
+	HealthGood        Health = iota
+	HealthSlow               // answers late, or asks for fewer requests
+	HealthCorrupting         // has returned wrong bytes, or lost a copy
+	HealthFull               // has no room
+	HealthClockSkewed        // its clock and the gateway's differ
+	HealthForbidden          // refuses the credentials
+	HealthDown               // does not answer, or fails
 )
 
 func (h Health) String() string {
 	return [...]string{"good", "slow", "lying", "full", "skewed", "forbidden", "down"}[h]
 }
 
-// distrust is how long a lie counts. A check cannot end it, because a store may lie about some blobs.
-const distrust = 10 * time.Minute
+// corruptionPenalty is how long a lie counts. A check cannot end it, because a store may lie about some blobs.
+const corruptionPenalty = 10 * time.Minute
 
-type health struct {
-	mu      sync.Mutex    // guards the next fields
-	trouble Health        // last finding other than a lie; only Check makes it Good again
-	lied    time.Time     // time of the last lie
-	delay   time.Duration // moving average of the time to the first byte
+type healthTracker struct {
+	mu             sync.Mutex    // guards the next fields
+	lastProblem    Health        // last finding other than a lie; only Check makes it HealthGood again
+	lastCorruption time.Time     // time of the last lie
+	latency        time.Duration // moving average of the time to the first byte
 }
 
 // Health returns the health of the store.
-func (s *Store) Health() Health {
+func (s *Client) Health() Health {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	if s.health.trouble == Good && time.Since(s.health.lied) < distrust {
-		return Lying
+	if s.health.lastProblem == HealthGood && time.Since(s.health.lastCorruption) < corruptionPenalty {
+		return HealthCorrupting
 	}
-	return s.health.trouble
+	return s.health.lastProblem
 }
 
-// Report records a finding.
-func (s *Store) Report(h Health) {
+// ReportHealth records a finding.
+func (s *Client) ReportHealth(h Health) {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	if h == Lying {
-		s.health.trouble, s.health.lied = Good, time.Now() // at least it answers
+	if h == HealthCorrupting {
+		s.health.lastProblem, s.health.lastCorruption = HealthGood, time.Now() // at least it answers
 		return
 	}
-	s.health.trouble = h
+	s.health.lastProblem = h
 }
 
-// Delay returns the usual time from a request to the first byte of its answer.
-func (s *Store) Delay() time.Duration {
+// Latency returns the usual time from a request to the first byte of its answer.
+func (s *Client) Latency() time.Duration {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	return s.health.delay
+	return s.health.latency
 }
 
-func (s *Store) observe(begin time.Time) {
+func (s *Client) observeLatency(begin time.Time) {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
-	s.health.delay += (time.Since(begin) - s.health.delay) / 4
+	s.health.latency += (time.Since(begin) - s.health.latency) / 4
 }
 
-// judge records a failure and returns it. A request that the caller has cancelled says nothing.
-func (s *Store) judge(ctx context.Context, err error) error {
+// recordFailure records a failure and returns it. A request that the caller has cancelled says nothing.
+func (s *Client) recordFailure(ctx context.Context, err error) error {
 	if err != nil && !errors.Is(ctx.Err(), context.Canceled) {
-		s.Report(diagnose(err))
+		s.ReportHealth(healthFromError(err))
 	}
 	return err
 }
 
-func diagnose(err error) Health {
-	switch code, status := codeOf(err), statusOf(err); {
-	case errors.Is(err, ErrDamaged):
-		return Lying
+func healthFromError(err error) Health {
+	switch code, status := s3ErrorCode(err), httpStatusOf(err); {
+	case errors.Is(err, ErrCorruptCopy):
+		return HealthCorrupting
 	case code == "RequestTimeTooSkewed":
-		return Skewed
+		return HealthClockSkewed
 	case status == http.StatusInsufficientStorage || strings.Contains(code, "Quota"):
-		return Full
+		return HealthFull
 	case status == http.StatusForbidden || status == http.StatusUnauthorized:
-		return Forbidden
+		return HealthForbidden
 	case code == "SlowDown" || status == http.StatusTooManyRequests:
-		return Slow
+		return HealthSlow
 	}
-	return Down
+	return HealthDown
 }
 
-func codeOf(err error) string {
+func s3ErrorCode(err error) string {
 	if refusal, ok := errors.AsType[smithy.APIError](err); ok {
 		return refusal.ErrorCode()
 	}
 	return ""
 }
 
-func statusOf(err error) int {
+func httpStatusOf(err error) int {
 	if answer, ok := errors.AsType[*smithyhttp.ResponseError](err); ok {
 		return answer.HTTPStatusCode()
 	}

@@ -15,59 +15,59 @@ import (
 )
 
 const (
-	// probePatience is the longest time for a check or a probe.
-	probePatience = 15 * time.Second
-	// slowCheck is the time from which a check finds a store slow.
-	slowCheck = 3 * time.Second
+	// probeTimeout is the longest time for a check or a probe.
+	probeTimeout = 15 * time.Second
+	// slowCheckThreshold is the time from which a check finds a store slow.
+	slowCheckThreshold = 3 * time.Second
 )
 
-// Check writes, reads and deletes some random bytes, and records the store's health.
-func (s *Store) Check(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, probePatience)
+// CheckHealth writes, reads and deletes some random bytes, and records the store's health.
+func (s *Client) CheckHealth(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	begin := time.Now()
-	if err := s.try(ctx, func(string, []byte) {}); err != nil {
+	if err := s.roundTripTestObject(ctx, func(string, []byte) {}); err != nil {
 		return err
 	}
-	if time.Since(begin) > slowCheck {
-		s.Report(Slow)
+	if time.Since(begin) > slowCheckThreshold {
+		s.ReportHealth(HealthSlow)
 	} else {
-		s.Report(Good)
+		s.ReportHealth(HealthGood)
 	}
 	return nil
 }
 
 // Probe tries a store before its first use. It fails unless the store writes, reads a range and
 // deletes. It returns what else the store can do.
-func (s *Store) Probe(ctx context.Context) (capabilities []string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, probePatience)
+func (s *Client) Probe(ctx context.Context) (capabilities []string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	if s.config.Create {
-		if err := s.judge(ctx, s.createBucket(ctx)); err != nil {
+	if s.config.CreateBucket {
+		if err := s.recordFailure(ctx, s.createBucket(ctx)); err != nil {
 			return nil, fmt.Errorf("creating the bucket %s: %w", s.config.Bucket, err)
 		}
 	}
-	err = s.try(ctx, func(name string, data []byte) {
+	err = s.roundTripTestObject(ctx, func(name string, data []byte) {
 		capabilities = []string{"ranges"}
 		if names, _ := s.List(ctx, name, ""); slices.Contains(names, name) {
 			capabilities = append(capabilities, "lists")
 		}
 		again := &s3.PutObjectInput{Key: &name, IfNoneMatch: new("*")}
-		if statusOf(s.put(ctx, again, data, sha256.Sum256(data))) == http.StatusPreconditionFailed {
+		if httpStatusOf(s.put(ctx, again, data, sha256.Sum256(data))) == http.StatusPreconditionFailed {
 			capabilities = append(capabilities, "conditions")
 		}
-		if statusOf(s.put(ctx, &s3.PutObjectInput{Key: &name}, data, [32]byte{})) == http.StatusBadRequest {
+		if httpStatusOf(s.put(ctx, &s3.PutObjectInput{Key: &name}, data, [32]byte{})) == http.StatusBadRequest {
 			capabilities = append(capabilities, "checksums")
 		}
 	})
 	if err == nil {
-		s.Report(Good)
+		s.ReportHealth(HealthGood)
 	}
 	return capabilities, err
 }
 
-// try stores an object, reads a range of it, calls more, and deletes the object.
-func (s *Store) try(ctx context.Context, more func(name string, data []byte)) (err error) {
+// roundTripTestObject stores an object, reads a range of it, calls more, and deletes the object.
+func (s *Client) roundTripTestObject(ctx context.Context, more func(name string, data []byte)) (err error) {
 	name, data := "probes/"+rand.Text(), []byte(rand.Text())
 	if err := s.Put(ctx, name, data, sha256.Sum256(data)); err != nil {
 		return fmt.Errorf("writing: %w", err)
@@ -78,8 +78,8 @@ func (s *Store) try(ctx context.Context, more func(name string, data []byte)) (e
 		}
 	}()
 	part := make([]byte, 16)
-	if err = s.Fill(ctx, name, 4, part); err == nil && !bytes.HasPrefix(data[4:], part) {
-		err = s.judge(ctx, ErrDamaged)
+	if err = s.ReadFullAt(ctx, name, 4, part); err == nil && !bytes.HasPrefix(data[4:], part) {
+		err = s.recordFailure(ctx, ErrCorruptCopy)
 	}
 	if err != nil {
 		return fmt.Errorf("reading a range: %w", err)
@@ -88,15 +88,15 @@ func (s *Store) try(ctx context.Context, more func(name string, data []byte)) (e
 	return nil
 }
 
-func (s *Store) createBucket(ctx context.Context) error {
-	if _, err := s.client.HeadBucket(ctx, &s3.HeadBucketInput{Bucket: &s.config.Bucket}); err == nil {
+func (s *Client) createBucket(ctx context.Context) error {
+	if _, err := s.s3.HeadBucket(ctx, &s3.HeadBucketInput{Bucket: &s.config.Bucket}); err == nil {
 		return nil
 	}
 	in := &s3.CreateBucketInput{Bucket: &s.config.Bucket}
-	if region := s.client.Options().Region; region != defaultRegion {
+	if region := s.s3.Options().Region; region != defaultRegion {
 		in.CreateBucketConfiguration = &types.CreateBucketConfiguration{LocationConstraint: types.BucketLocationConstraint(region)}
 	}
-	if _, err := s.client.CreateBucket(ctx, in); codeOf(err) != "BucketAlreadyOwnedByYou" {
+	if _, err := s.s3.CreateBucket(ctx, in); s3ErrorCode(err) != "BucketAlreadyOwnedByYou" {
 		return err
 	}
 	return nil

@@ -18,13 +18,13 @@ import (
 // construction of Hoang, Reyhanitabar, Rogaway and Vizár (2015), which age and Tink use, too.
 
 const (
-	chunkSize  = 64 << 10
-	tagSize    = 16
-	sealedSize = chunkSize + tagSize
+	chunkSize          = 64 << 10
+	tagSize            = 16
+	encryptedChunkSize = chunkSize + tagSize
 )
 
-// ErrKey means that a key is not the one that a segment was encrypted for.
-var ErrKey = errors.New("the key does not open a segment")
+// ErrWrongKey means that a key is not the one that a segment was encrypted for.
+var ErrWrongKey = errors.New("the key does not open a segment")
 
 // Key encrypts the keys of blobs. Each bucket has one.
 type Key [32]byte
@@ -42,19 +42,19 @@ func (k Key) derive(purpose string) []byte {
 	return must(hkdf.Expand(sha256.New, k[:], "spike-gateway "+purpose, len(k)))
 }
 
-// wrapper returns the cipher for the key of one blob. It seals nothing else, so its nonce is fixed.
-func (k Key) wrapper(id catalog.BlobID) cipher.AEAD {
+// wrappingCipher returns the cipher for the key of one blob. It seals nothing else, so its nonce is fixed.
+func (k Key) wrappingCipher(id catalog.BlobID) cipher.AEAD {
 	return newGCM(k.derive("blob " + string(id[:])))
 }
 
 func (k Key) wrap(s *catalog.Segment, blobKey []byte) {
-	k.wrapper(s.Blob).Seal(s.Key[:0], make([]byte, 12), blobKey, nil)
+	k.wrappingCipher(s.Blob).Seal(s.WrappedKey[:0], make([]byte, 12), blobKey, nil)
 }
 
 func (k Key) unwrap(s catalog.Segment) ([]byte, error) {
-	blobKey, err := k.wrapper(s.Blob).Open(nil, make([]byte, 12), s.Key[:], nil)
+	blobKey, err := k.wrappingCipher(s.Blob).Open(nil, make([]byte, 12), s.WrappedKey[:], nil)
 	if err != nil {
-		return nil, ErrKey
+		return nil, ErrWrongKey
 	}
 	return blobKey, nil
 }
@@ -83,17 +83,17 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// chunks returns the number of chunks in size bytes of plaintext.
-func chunks(size int) int { return (size + chunkSize - 1) / chunkSize }
+// chunkCount returns the number of chunks in size bytes of plaintext.
+func chunkCount(size int) int { return (size + chunkSize - 1) / chunkSize }
 
-// blobSize returns the size of the blob for size bytes of plaintext.
-func blobSize(size int) int { return size + chunks(size)*tagSize }
+// encryptedSize returns the size of the blob for size bytes of plaintext.
+func encryptedSize(size int) int { return size + chunkCount(size)*tagSize }
 
-// nonce returns the nonce of a chunk in size bytes of plaintext.
-func nonce(chunk, size int) []byte {
+// chunkNonce returns the nonce of a chunk in size bytes of plaintext.
+func chunkNonce(chunk, size int) []byte {
 	n := make([]byte, 12)
 	binary.BigEndian.PutUint32(n[7:], uint32(chunk))
-	if chunk == chunks(size)-1 {
+	if chunk == chunkCount(size)-1 {
 		n[11] = 1
 	}
 	return n
@@ -102,14 +102,14 @@ func nonce(chunk, size int) []byte {
 // encrypt fills blob with the ciphertext of the next size bytes of body.
 func encrypt(blob, key []byte, body io.Reader, size int) error {
 	aead := newGCM(key)
-	for i := range chunks(size) {
-		plain := blob[i*sealedSize:][:min(chunkSize, size-i*chunkSize)]
+	for i := range chunkCount(size) {
+		plain := blob[i*encryptedChunkSize:][:min(chunkSize, size-i*chunkSize)]
 		if _, err := io.ReadFull(body, plain); errors.Is(err, io.EOF) {
 			return io.ErrUnexpectedEOF
 		} else if err != nil {
 			return err
 		}
-		aead.Seal(plain[:0], nonce(i, size), plain, nil)
+		aead.Seal(plain[:0], chunkNonce(i, size), plain, nil)
 	}
 	return nil
 }

@@ -6,68 +6,68 @@ import (
 	"time"
 )
 
-// bufferPatience is the longest wait for a buffer.
-const bufferPatience = 20 * time.Second
+// bufferTimeout is the longest wait for a buffer.
+const bufferTimeout = 20 * time.Second
 
-// pool lends buffers for whole blobs. One tenant gets three quarters of them at most, so that its slow
+// bufferPool lends buffers for whole blobs. One tenant gets three quarters of them at most, so that its slow
 // clients cannot stop the uploads of all others.
-type pool struct {
-	places chan struct{} // one element for each buffer in use
+type bufferPool struct {
+	slots chan struct{} // one element for each buffer in use
 
-	mu      sync.Mutex               // guards the next fields
-	free    [][]byte                 // buffers that were used before
-	tenants map[string]chan struct{} // like places, for each tenant
+	mu          sync.Mutex               // guards the next fields
+	free        [][]byte                 // buffers that were used before
+	tenantSlots map[string]chan struct{} // like places, for each tenant
 }
 
-func newPool(memory int64) *pool {
-	n := max(memory/int64(blobSize(SegmentSize)), 2)
-	return &pool{places: make(chan struct{}, n), tenants: map[string]chan struct{}{}}
+func newBufferPool(memory int64) *bufferPool {
+	n := max(memory/int64(encryptedSize(SegmentSize)), 2)
+	return &bufferPool{slots: make(chan struct{}, n), tenantSlots: map[string]chan struct{}{}}
 }
 
-// acquire returns a buffer, and a function that gives it back. Error: ErrBusy.
-func (p *pool) acquire(ctx context.Context, tenant string, size int) (buffer []byte, release func(), err error) {
-	if size <= sealedSize { // small blobs do not wait for large ones
+// acquire returns a buffer, and a function that gives it back. Error: ErrNoFreeBuffer.
+func (p *bufferPool) acquire(ctx context.Context, tenant string, size int) (buffer []byte, release func(), err error) {
+	if size <= encryptedChunkSize { // small blobs do not wait for large ones
 		return make([]byte, size), func() {}, nil
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, bufferPatience, ErrBusy)
+	ctx, cancel := context.WithTimeoutCause(ctx, bufferTimeout, ErrNoFreeBuffer)
 	defer cancel()
-	share := p.shareOf(tenant)
+	share := p.slotsOfTenant(tenant)
 	select {
 	case share <- struct{}{}:
 	case <-ctx.Done():
 		return nil, nil, context.Cause(ctx)
 	}
 	select {
-	case p.places <- struct{}{}:
+	case p.slots <- struct{}{}:
 	case <-ctx.Done():
 		<-share
 		return nil, nil, context.Cause(ctx)
 	}
-	whole := p.take()
+	whole := p.takeBuffer()
 	return whole[:size], func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.free = append(p.free, whole)
-		<-p.places
+		<-p.slots
 		<-share
 	}, nil
 }
 
-func (p *pool) shareOf(tenant string) chan struct{} {
+func (p *bufferPool) slotsOfTenant(tenant string) chan struct{} {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.tenants[tenant] == nil {
-		p.tenants[tenant] = make(chan struct{}, cap(p.places)*3/4)
+	if p.tenantSlots[tenant] == nil {
+		p.tenantSlots[tenant] = make(chan struct{}, cap(p.slots)*3/4)
 	}
-	return p.tenants[tenant]
+	return p.tenantSlots[tenant]
 }
 
-func (p *pool) take() []byte {
+func (p *bufferPool) takeBuffer() []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	last := len(p.free) - 1
 	if last < 0 {
-		return make([]byte, blobSize(SegmentSize))
+		return make([]byte, encryptedSize(SegmentSize))
 	}
 	buffer := p.free[last]
 	p.free = p.free[:last]

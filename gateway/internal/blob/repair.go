@@ -14,49 +14,49 @@ import (
 // needs no key, and deletes no copy that the blob had.
 //
 // An active store that does not answer may come back, so its copy still counts. verified is then false.
-func (s *Stores) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, verified bool, err error) {
-	if !s.CanMeet(b.Rule.Quorum()) {
-		return nil, false, catalog.ErrNoPlace
+func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Copy, verified bool, err error) {
+	if !s.CanSatisfy(b.Rule.WriteQuorumRule()) {
+		return nil, false, catalog.ErrTooFewBackends
 	}
 	data, release, err := s.pool.acquire(ctx, "", b.Size)
 	if err != nil {
 		return nil, false, err
 	}
 	defer release()
-	holders := s.holders(Objects, b)
+	holders := s.replicasOf(ObjectsFolder, b)
 	b.Copies, verified = nil, true
 	loaded := false                              // whether data is the blob
 	for _, h := range slices.Backward(holders) { // the best store last, so that its bytes stay in data
 		if !h.Active {
 			continue
 		}
-		err := h.load(ctx, b, data)
+		err := h.readAndVerify(ctx, b, data)
 		if err != nil && ctx.Err() == nil {
-			s.log.Warn("a repair found no good copy in a store", "store", h.Name, "name", h.name, "error", err)
+			s.log.Warn("a repair found no good copy in a store", "store", h.Name, "name", h.objectName, "error", err)
 		}
-		if loaded = err == nil; !errors.Is(err, backend.ErrDamaged) {
+		if loaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
 			b.Copies, verified = append(b.Copies, h.copy), verified && loaded
 		}
 	}
-	if !loaded && !slices.ContainsFunc(holders, func(h holder) bool { return h.load(ctx, b, data) == nil }) {
-		return nil, false, ErrNoCopy
+	if !loaded && !slices.ContainsFunc(holders, func(h replica) bool { return h.readAndVerify(ctx, b, data) == nil }) {
+		return nil, false, ErrNoGoodCopy
 	}
-	copies, err = s.spread(ctx, Objects, b, b.Rule, data)
+	copies, err = s.replicate(ctx, ObjectsFolder, b, b.Rule, data)
 	// Fewer copies than the class asks for are still better than before, unless a drain loses one by that.
-	isDraining := slices.ContainsFunc(holders, func(h holder) bool { return !h.Active })
-	fewer, least := b.Rule, max(b.Rule.Quorum().Class.Copies, len(b.Copies)+1)
-	for fewer.Class.Copies--; errors.Is(err, ErrTooFew) && !isDraining && fewer.Class.Copies >= least; fewer.Class.Copies-- {
-		copies, err = s.spread(ctx, Objects, b, fewer, data)
+	isDraining := slices.ContainsFunc(holders, func(h replica) bool { return !h.Active })
+	fewer, least := b.Rule, max(b.Rule.WriteQuorumRule().Class.Copies, len(b.Copies)+1)
+	for fewer.Class.Copies--; errors.Is(err, ErrTooFewCopies) && !isDraining && fewer.Class.Copies >= least; fewer.Class.Copies-- {
+		copies, err = s.replicate(ctx, ObjectsFolder, b, fewer, data)
 	}
 	return copies, verified, err
 }
 
-// load fills data with the holder's copy, and checks it.
-func (h holder) load(ctx context.Context, b catalog.Blob, data []byte) error {
-	err := h.Fill(ctx, h.name, 0, data)
-	if err == nil && sha256.Sum256(data) != b.Sum {
-		h.Report(backend.Lying)
-		return backend.ErrDamaged
+// readAndVerify fills data with the holder's copy, and checks it.
+func (h replica) readAndVerify(ctx context.Context, b catalog.Blob, data []byte) error {
+	err := h.ReadFullAt(ctx, h.objectName, 0, data)
+	if err == nil && sha256.Sum256(data) != b.SHA256 {
+		h.ReportHealth(backend.HealthCorrupting)
+		return backend.ErrCorruptCopy
 	}
 	return err
 }

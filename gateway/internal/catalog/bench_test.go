@@ -15,7 +15,7 @@ const firstKey = 100_000_000
 // fill returns a catalogue with n objects, a thousand under each common prefix. They have no blobs.
 func fill(b *testing.B, name string, e engine, n int) fixture {
 	f := newFixture(b, e)
-	list, at := dump(b, f.Catalogue)
+	list, at := dump(b, f.Catalog)
 	bytes := map[string]string{"SQLite": "blob", "PostgreSQL": "bytea"}[name]
 	for from := firstKey; from < firstKey+n; from += 250 {
 		list = append(list, catalog.Statement{SQL: fmt.Sprintf(`WITH RECURSIVE n(i) AS (SELECT %d UNION ALL SELECT i + 1 FROM n WHERE i < %[1]d + 249)
@@ -25,7 +25,7 @@ func fill(b *testing.B, name string, e engine, n int) fixture {
 	if name == "PostgreSQL" { // as it does by itself after a minute
 		list = append(list, catalog.Statement{SQL: "ANALYZE version"})
 	}
-	f.Catalogue = open(b, e(b))
+	f.Catalog = open(b, e(b))
 	check(b, f.Restore(b.Context(), at.Number, replay(list, nil)))
 	return f
 }
@@ -49,10 +49,10 @@ func BenchmarkGrowth(b *testing.B) {
 			}
 			measure("lookup", 5000, func(f fixture, key string) error { return errOf(f.Object(b.Context(), f.bucket, key, "")) })
 			measure("page", 200, func(f fixture, key string) error {
-				return errOf(f.List(b.Context(), f.bucket, catalog.Query{After: catalog.Marker{Key: key}, Limit: 1000}))
+				return errOf(f.ListObjects(b.Context(), f.bucket, catalog.ListQuery{After: catalog.ListMarker{Key: key}, Limit: 1000}))
 			})
 			measure("prefixes", 10, func(f fixture, _ string) error {
-				return errOf(f.List(b.Context(), f.bucket, catalog.Query{Delimiter: "/", Limit: 1000}))
+				return errOf(f.ListObjects(b.Context(), f.bucket, catalog.ListQuery{Delimiter: "/", Limit: 1000}))
 			})
 			measure("commit", 500, func(f fixture, key string) error { return errOf(f.put(key+"+", nil)) })
 		})

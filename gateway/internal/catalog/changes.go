@@ -20,21 +20,21 @@ import (
 
 // Errors about backups.
 var (
-	ErrGap      = errors.New("catalogue: these changes are forgotten; a dump is needed")
-	ErrDiverged = errors.New("catalogue: it lacks a change that it once had")
-	ErrInUse    = errors.New("catalogue: another gateway uses or restores it")
+	ErrChangesTrimmed = errors.New("catalogue: these changes are forgotten; a dump is needed")
+	ErrDiverged       = errors.New("catalogue: it lacks a change that it once had")
+	ErrInUse          = errors.New("catalogue: another gateway uses or restores it")
 )
 
 // Statement is one statement that has changed rows.
 type Statement struct {
-	Lock placement.Lock `json:"lock,omitempty"` // countries that may hold its values
-	SQL  string         `json:"sql"`
+	RegionLock placement.RegionLock `json:"lock,omitempty"` // countries that may hold its values
+	SQL        string               `json:"sql"`
 	// Args begin with their type: "i:" integer, "s:" text, "b:" bytes in base64. NULL is empty.
 	Args []string `json:"args"`
 }
 
-func newStatement(lock placement.Lock, text string, args []any) Statement {
-	s := Statement{Lock: lock, SQL: text, Args: make([]string, len(args))}
+func newStatement(lock placement.RegionLock, text string, args []any) Statement {
+	s := Statement{RegionLock: lock, SQL: text, Args: make([]string, len(args))}
 	for i, arg := range args {
 		switch v := arg.(type) {
 		case nil:
@@ -51,7 +51,7 @@ func newStatement(lock placement.Lock, text string, args []any) Statement {
 	return s
 }
 
-func (s Statement) run(in session) (err error) {
+func (s Statement) run(in querier) (err error) {
 	args := make([]any, len(s.Args))
 	for i, arg := range s.Args {
 		switch kind, text, _ := strings.Cut(arg, ":"); kind {
@@ -73,42 +73,42 @@ func (s Statement) run(in session) (err error) {
 	return err
 }
 
-// Point is the state after one change.
-type Point struct {
+// Checkpoint is the state after one change.
+type Checkpoint struct {
 	Number int64  `json:"number"`
-	Sum    string `json:"sum,omitempty"` // hash of that change; empty if the change is forgotten
+	Hash   string `json:"sum,omitempty"` // hash of that change; empty if the change is forgotten
 }
 
-func pointOf(number int64, statements []byte) Point {
+func checkpointOf(number int64, statements []byte) Checkpoint {
 	if len(statements) == 0 {
-		return Point{Number: number}
+		return Checkpoint{Number: number}
 	}
-	return Point{number, fmt.Sprintf("%.8x", sha256.Sum256(statements))}
+	return Checkpoint{number, fmt.Sprintf("%.8x", sha256.Sum256(statements))}
 }
 
-// Last returns the number of the last change. It is 0 for a catalogue that was never used.
-func (c *Catalogue) Last(ctx context.Context) (number int64, err error) {
-	err = c.reader(ctx).row("SELECT changes FROM catalogue")(&number)
+// LastChangeNumber returns the number of the last change. It is 0 for a catalogue that was never used.
+func (c *Catalog) LastChangeNumber(ctx context.Context) (number int64, err error) {
+	err = c.reader(ctx).queryRow("SELECT changes FROM catalogue")(&number)
 	return number, err
 }
 
-// Confirm returns ErrDiverged if the catalogue has not passed a point. That happens after a database
+// VerifyCheckpoint returns ErrDiverged if the catalogue has not passed a point. That happens after a database
 // was brought back from an older copy, or failed over to a standby that lagged.
-func (c *Catalogue) Confirm(ctx context.Context, p Point) error {
+func (c *Catalog) VerifyCheckpoint(ctx context.Context, p Checkpoint) error {
 	var last int64
 	var statements []byte
-	err := c.reader(ctx).row("SELECT changes, (SELECT statements FROM change WHERE number = $1) FROM catalogue", p.Number)(&last, &statements)
-	own := pointOf(p.Number, statements)
-	if err == nil && (last < p.Number || own.Sum != "" && p.Sum != "" && own != p) {
+	err := c.reader(ctx).queryRow("SELECT changes, (SELECT statements FROM change WHERE number = $1) FROM catalogue", p.Number)(&last, &statements)
+	own := checkpointOf(p.Number, statements)
+	if err == nil && (last < p.Number || own.Hash != "" && p.Hash != "" && own != p) {
 		return ErrDiverged
 	}
 	return err
 }
 
-// Changes returns the statements of the changes after a number, and the point that they lead to. It
-// stops after the change that reaches size bytes. Error: ErrGap, if the next change is not there.
-func (c *Catalogue) Changes(ctx context.Context, after int64, size int) (list []Statement, end Point, err error) {
-	err = c.reader(ctx).each(func(scan scanner) error {
+// ChangesAfter returns the statements of the changes after a number, and the point that they lead to. It
+// stops after the change that reaches size bytes. Error: ErrChangesTrimmed, if the next change is not there.
+func (c *Catalog) ChangesAfter(ctx context.Context, after int64, size int) (list []Statement, end Checkpoint, err error) {
+	err = c.reader(ctx).forEachRow(func(scan rowScanner) error {
 		var number int64
 		var text []byte
 		var statements []Statement
@@ -116,27 +116,27 @@ func (c *Catalogue) Changes(ctx context.Context, after int64, size int) (list []
 			return err
 		}
 		if after++; number != after {
-			return ErrGap
+			return ErrChangesTrimmed
 		}
 		if err := json.Unmarshal(text, &statements); err != nil {
 			return err
 		}
-		list, end = append(list, statements...), pointOf(number, text)
+		list, end = append(list, statements...), checkpointOf(number, text)
 		if size -= len(text); size <= 0 {
-			return errEnough
+			return errStopScan
 		}
 		return nil
 	}, "SELECT number, statements FROM change WHERE number > $1 ORDER BY number LIMIT 100000", after)
 	if err == nil && len(list) == 0 {
-		err = ErrGap
+		err = ErrChangesTrimmed
 	}
 	return list, end, err
 }
 
-// Forget deletes the changes before a number.
-func (c *Catalogue) Forget(ctx context.Context, number int64) (err error) {
+// TrimChanges deletes the changes before a number.
+func (c *Catalog) TrimChanges(ctx context.Context, number int64) (err error) {
 	for deleted := int64(1); deleted > 0 && err == nil; { // in parts, so that changes need not wait
-		err = c.transact(ctx, func(s session) (err error) {
+		err = c.transact(ctx, func(s querier) (err error) {
 			deleted, err = s.exec("DELETE FROM change WHERE number < $1 AND number < (SELECT min(number) FROM change) + 5000", number)
 			return err
 		})
@@ -144,8 +144,8 @@ func (c *Catalogue) Forget(ctx context.Context, number int64) (err error) {
 	return err
 }
 
-// tables are the tables in a backup. Each query returns the lock of a row, then its columns.
-var tables = []struct{ name, query string }{
+// backupTables are the tables in a backup. Each query returns the lock of a row, then its columns.
+var backupTables = []struct{ name, query string }{
 	{"store", "SELECT '', t.* FROM store t"},
 	{"placement", "SELECT countries, t.* FROM placement t"},
 	{"blob", "SELECT p.countries, t.* FROM blob t JOIN placement p ON p.id = t.placement"},
@@ -157,34 +157,34 @@ var tables = []struct{ name, query string }{
 
 // Dump calls emit with one statement for each row, and returns the point at which it read them all.
 // The statements may run in any order.
-func (c *Catalogue) Dump(ctx context.Context, emit func(Statement) error) (Point, error) {
-	tx, err := c.reads.BeginTx(ctx, &sql.TxOptions{ReadOnly: true, Isolation: sql.LevelRepeatableRead})
+func (c *Catalog) Dump(ctx context.Context, emit func(Statement) error) (Checkpoint, error) {
+	tx, err := c.readDB.BeginTx(ctx, &sql.TxOptions{ReadOnly: true, Isolation: sql.LevelRepeatableRead})
 	if err != nil {
-		return Point{}, unavailable(err)
+		return Checkpoint{}, wrapUnavailable(err)
 	}
 	defer tx.Rollback()
 	var last int64
 	var statements []byte
-	err = session{ctx, tx}.row("SELECT changes, statements FROM catalogue LEFT JOIN change ON number = changes")(&last, &statements)
-	for _, table := range tables {
+	err = querier{ctx, tx}.queryRow("SELECT changes, statements FROM catalogue LEFT JOIN change ON number = changes")(&last, &statements)
+	for _, table := range backupTables {
 		if err == nil {
 			err = dumpTable(ctx, tx, table.name, table.query, emit)
 		}
 	}
-	return pointOf(last, statements), err
+	return checkpointOf(last, statements), err
 }
 
 func dumpTable(ctx context.Context, tx *sql.Tx, name, query string, emit func(Statement) error) error {
 	rows, err := tx.QueryContext(ctx, query)
 	if err != nil {
-		return unavailable(err)
+		return wrapUnavailable(err)
 	}
 	defer rows.Close()
 	columns, err := rows.Columns()
 	if err != nil {
-		return unavailable(err)
+		return wrapUnavailable(err)
 	}
-	var lock placement.Lock
+	var lock placement.RegionLock
 	values, into := make([]any, len(columns)-1), []any{&lock}
 	for i := range values {
 		into = append(into, &values[i])
@@ -198,7 +198,7 @@ func dumpTable(ctx context.Context, tx *sql.Tx, name, query string, emit func(St
 			return err
 		}
 	}
-	return unavailable(rows.Err())
+	return wrapUnavailable(rows.Err())
 }
 
 // placeholders returns n placeholders with commas, such as "$3, $4".
@@ -213,13 +213,13 @@ func placeholders(first, n int) string {
 // Restore fills a catalogue that was never used. load passes the statements of a backup to apply, and
 // last is the number of their last change. The catalogue counts as unused until the end, so a restore
 // that was interrupted can be repeated. Error: ErrInUse.
-func (c *Catalogue) Restore(ctx context.Context, last int64, load func(apply func(Statement) error) error) error {
+func (c *Catalog) Restore(ctx context.Context, last int64, load func(apply func(Statement) error) error) error {
 	name := rand.Text()
 	var batch []Statement
 	// flush runs the batch, if the statement guard finds the row of the catalogue.
 	flush := func(guard string, args ...any) error {
 		defer func() { batch = batch[:0] }()
-		return c.transact(ctx, func(s session) error {
+		return c.transact(ctx, func(s querier) error {
 			n, err := s.exec(guard, args...)
 			if err == nil && n == 0 {
 				return ErrInUse
@@ -232,7 +232,7 @@ func (c *Catalogue) Restore(ctx context.Context, last int64, load func(apply fun
 			return err
 		})
 	}
-	for _, table := range tables {
+	for _, table := range backupTables {
 		batch = append(batch, Statement{SQL: "DELETE FROM " + table.name})
 	}
 	if err := flush("UPDATE catalogue SET restorer = $1 WHERE changes = 0", name); err != nil {

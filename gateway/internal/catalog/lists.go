@@ -6,16 +6,16 @@ import (
 	"strings"
 )
 
-// Query selects one page of a list. Keys are in the order of their bytes.
-type Query struct {
+// ListQuery selects one page of a list. Keys are in the order of their bytes.
+type ListQuery struct {
 	Prefix    string
 	Delimiter string
-	After     Marker
+	After     ListMarker
 	Limit     int
 }
 
-// Marker is a position in a list.
-type Marker struct {
+// ListMarker is a position in a list.
+type ListMarker struct {
 	Key string // a key, or a common prefix
 	ID  string // a version or an upload of that key; empty for the position after all of them
 }
@@ -23,56 +23,56 @@ type Marker struct {
 // Page is a part of a list. Its cost depends on its own size, not on that of the bucket.
 type Page[T any] struct {
 	Entries  []T
-	Prefixes []string // common prefixes, which end with the delimiter
-	Next     Marker   // After of the next page; zero if this is the last one
+	Prefixes []string   // common prefixes, which end with the delimiter
+	Next     ListMarker // After of the next page; zero if this is the last one
 }
 
-func (o Object) marker() Marker { return Marker{o.Key, o.Version} }
-func (u Upload) marker() Marker { return Marker{u.Key, u.ID} }
+func (o Object) marker() ListMarker { return ListMarker{o.Key, o.Version} }
+func (u Upload) marker() ListMarker { return ListMarker{u.Key, u.ID} }
 
-// List lists the latest versions that are not delete markers, without their segments.
-func (c *Catalogue) List(ctx context.Context, bucket int64, q Query) (Page[Object], error) {
+// ListObjects lists the latest versions that are not delete markers, without their segments.
+func (c *Catalog) ListObjects(ctx context.Context, bucket int64, q ListQuery) (Page[Object], error) {
 	q.After.ID = ""
-	return list(q, func(from Marker, limit int) ([]Object, error) {
+	return listPage(q, func(from ListMarker, limit int) ([]Object, error) {
 		if from.ID != "" {
 			from.Key += "\x00"
 		}
-		return all(c.reader(ctx), scanObject, versionColumns+", NULL FROM version "+
+		return queryAll(c.reader(ctx), scanObject, versionColumns+", NULL FROM version "+
 			"WHERE bucket = $1 AND key >= $2 AND latest = 1 AND marker = 0 ORDER BY key LIMIT $3", bucket, []byte(from.Key), limit)
 	})
 }
 
-// Versions lists all versions, without their segments. The newest version of a key comes first.
-func (c *Catalogue) Versions(ctx context.Context, bucket int64, q Query) (Page[Object], error) {
+// ListVersions lists all versions, without their segments. The newest version of a key comes first.
+func (c *Catalog) ListVersions(ctx context.Context, bucket int64, q ListQuery) (Page[Object], error) {
 	s := c.reader(ctx)
-	return list(q, func(from Marker, limit int) (_ []Object, err error) {
+	return listPage(q, func(from ListMarker, limit int) (_ []Object, err error) {
 		age := int64(math.MinInt64)
-		if from.ID == Null { // if it was deleted meanwhile, its key is listed again
+		if from.ID == NullVersionID { // if it was deleted meanwhile, its key is listed again
 			var o *Object
-			if o, err = s.find(bucket, from.Key, Null); o != nil {
-				age = o.age
+			if o, err = s.findVersion(bucket, from.Key, NullVersionID); o != nil {
+				age = o.sortKey
 			}
 		} else if from.ID != "" {
-			age, err = ageOf(from.ID)
+			age, err = versionSortKey(from.ID)
 		}
 		if err != nil {
 			return nil, err
 		}
-		return all(s, scanObject, versionColumns+", NULL FROM version "+
+		return queryAll(s, scanObject, versionColumns+", NULL FROM version "+
 			"WHERE bucket = $1 AND (key, age) > ($2, $3) ORDER BY key, age LIMIT $4", bucket, []byte(from.Key), age, limit)
 	})
 }
 
-// Uploads lists the uploads that are not complete. The oldest upload of a key comes first.
-func (c *Catalogue) Uploads(ctx context.Context, bucket int64, q Query) (Page[Upload], error) {
-	return list(q, func(from Marker, limit int) ([]Upload, error) {
-		return all(c.reader(ctx), scanUpload, selectUpload+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
+// ListUploads lists the uploads that are not complete. The oldest upload of a key comes first.
+func (c *Catalog) ListUploads(ctx context.Context, bucket int64, q ListQuery) (Page[Upload], error) {
+	return listPage(q, func(from ListMarker, limit int) ([]Upload, error) {
+		return queryAll(c.reader(ctx), scanUpload, selectUpload+"WHERE bucket = $1 AND (key, id) > ($2, $3) ORDER BY key, id LIMIT $4",
 			bucket, []byte(from.Key), []byte(from.ID), limit)
 	})
 }
 
 // commonPrefix returns the prefix under which a list shows a key, or "" if it shows the key itself.
-func (q Query) commonPrefix(key string) string {
+func (q ListQuery) commonPrefix(key string) string {
 	rest, inside := strings.CutPrefix(key, q.Prefix)
 	if before, _, found := strings.Cut(rest, q.Delimiter); inside && found && q.Delimiter != "" {
 		return q.Prefix + before + q.Delimiter
@@ -80,35 +80,35 @@ func (q Query) commonPrefix(key string) string {
 	return ""
 }
 
-// start returns where the first fetch begins. ok is false if nothing can follow q.After.
-func (q Query) start() (from Marker, ok bool) {
+// startMarker returns where the first fetch begins. ok is false if nothing can follow q.After.
+func (q ListQuery) startMarker() (from ListMarker, ok bool) {
 	switch common := q.commonPrefix(q.After.Key); {
 	case q.After.Key == "" || q.After.Key < q.Prefix:
-		return Marker{Key: q.Prefix}, true
+		return ListMarker{Key: q.Prefix}, true
 	case common != "":
-		return beyond(common)
+		return markerAfterPrefix(common)
 	case q.After.ID == "":
-		return Marker{Key: q.After.Key + "\x00"}, true
+		return ListMarker{Key: q.After.Key + "\x00"}, true
 	}
 	return q.After, true
 }
 
-// beyond returns the first key after all that begin with prefix. ok is false if there is none.
-func beyond(prefix string) (from Marker, ok bool) {
+// markerAfterPrefix returns the first key after all that begin with prefix. ok is false if there is none.
+func markerAfterPrefix(prefix string) (from ListMarker, ok bool) {
 	for i := len(prefix) - 1; i >= 0; i-- {
 		if prefix[i] != 0xff {
-			return Marker{Key: prefix[:i] + string([]byte{prefix[i] + 1})}, true
+			return ListMarker{Key: prefix[:i] + string([]byte{prefix[i] + 1})}, true
 		}
 	}
 	return from, false
 }
 
-// list makes a page. fetch returns the entries that follow from; without an ID, it begins with the
+// listPage makes a page. fetch returns the entries that follow from; without an ID, it begins with the
 // first entry of that key. The keys under a common prefix are skipped, not read.
-func list[T interface{ marker() Marker }](q Query, fetch func(from Marker, limit int) ([]T, error)) (page Page[T], err error) {
-	var last Marker
+func listPage[T interface{ marker() ListMarker }](q ListQuery, fetch func(from ListMarker, limit int) ([]T, error)) (page Page[T], err error) {
+	var last ListMarker
 	room, batch := q.Limit, 1
-	for from, more := q.start(); more && q.Limit > 0; {
+	for from, more := q.startMarker(); more && q.Limit > 0; {
 		limit := min(batch, room+1)
 		if q.Prefix == "" && q.Delimiter == "" { // every row will be used
 			limit = room + 1
@@ -129,8 +129,8 @@ func list[T interface{ marker() Marker }](q Query, fetch func(from Marker, limit
 			}
 			room--
 			if common := q.commonPrefix(at.Key); common != "" {
-				page.Prefixes, last, batch = append(page.Prefixes, common), Marker{Key: common}, 1
-				from, more = beyond(common)
+				page.Prefixes, last, batch = append(page.Prefixes, common), ListMarker{Key: common}, 1
+				from, more = markerAfterPrefix(common)
 				break
 			}
 			page.Entries, last, from = append(page.Entries, entry), at, at

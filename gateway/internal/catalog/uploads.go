@@ -17,7 +17,7 @@ const maxParts = 10000
 type Upload struct {
 	ID      string
 	Key     string
-	Meta    Meta
+	Meta    ObjectMeta
 	Created time.Time
 }
 
@@ -32,42 +32,42 @@ type Part struct {
 }
 
 // CreateUpload begins an upload, and returns its id.
-func (c *Catalogue) CreateUpload(ctx context.Context, bucket int64, key string, meta Meta) (id string, err error) {
-	err = c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) error {
+func (c *Catalog) CreateUpload(ctx context.Context, bucket int64, key string, meta ObjectMeta) (id string, err error) {
+	err = c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
 		id = tx.newID()
-		return tx.write(b.Rule.Lock, "INSERT INTO upload VALUES ($1, $2, $3, $4, $5)", b.ID, []byte(key), []byte(id), encode(meta), time.Now().UnixMilli())
+		return tx.execLogged(b.Rule.Lock, "INSERT INTO upload VALUES ($1, $2, $3, $4, $5)", b.ID, []byte(key), []byte(id), encodeJSON(meta), time.Now().UnixMilli())
 	})
 	return id, err
 }
 
 const (
 	selectUpload = "SELECT id, key, meta, created FROM upload "
-	oneUpload    = "WHERE bucket = $1 AND key = $2 AND id = $3"
+	whereUpload  = "WHERE bucket = $1 AND key = $2 AND id = $3"
 )
 
-func scanUpload(scan scanner) (u Upload, err error) {
+func scanUpload(scan rowScanner) (u Upload, err error) {
 	var meta []byte
 	var created int64
 	if err := scan(&u.ID, &u.Key, &meta, &created); err != nil {
-		return u, orMissing(err, ErrNoUpload)
+		return u, replaceErrNoRows(err, ErrNoUpload)
 	}
 	u.Created = time.UnixMilli(created)
 	err = json.Unmarshal(meta, &u.Meta)
 	return u, err
 }
 
-func (s session) upload(bucket int64, key, id string) (Upload, error) {
-	return scanUpload(s.row(selectUpload+oneUpload, bucket, []byte(key), []byte(id)))
+func (s querier) upload(bucket int64, key, id string) (Upload, error) {
+	return scanUpload(s.queryRow(selectUpload+whereUpload, bucket, []byte(key), []byte(id)))
 }
 
 // Upload returns an upload. Error: ErrNoUpload.
-func (c *Catalogue) Upload(ctx context.Context, bucket int64, key, id string) (Upload, error) {
+func (c *Catalog) Upload(ctx context.Context, bucket int64, key, id string) (Upload, error) {
 	return c.reader(ctx).upload(bucket, key, id)
 }
 
-// changeUpload runs a change, unless the upload has ended meanwhile.
-func (c *Catalogue) changeUpload(ctx context.Context, bucket int64, u Upload, f func(*transaction, Bucket) error) error {
-	return c.changeIn(ctx, bucket, func(tx *transaction, b Bucket) error {
+// updateUpload runs a change, unless the upload has ended meanwhile.
+func (c *Catalog) updateUpload(ctx context.Context, bucket int64, u Upload, f func(*transaction, Bucket) error) error {
+	return c.updateInBucket(ctx, bucket, func(tx *transaction, b Bucket) error {
 		if _, err := tx.upload(b.ID, u.Key, u.ID); err != nil {
 			return err
 		}
@@ -76,28 +76,28 @@ func (c *Catalogue) changeUpload(ctx context.Context, bucket int64, u Upload, f 
 }
 
 // PutPart adds a part to an upload, or replaces it. blobs are the new blobs of all its segments.
-func (c *Catalogue) PutPart(ctx context.Context, bucket int64, u Upload, p Part, blobs []Blob) error {
-	return c.changeUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
+func (c *Catalog) PutPart(ctx context.Context, bucket int64, u Upload, p Part, blobs []Blob) error {
+	return c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
 		if err := tx.addBlobs(blobs); err != nil {
 			return err
 		}
-		if err := tx.dropParts(b, u, p.Number, p.Number); err != nil {
+		if err := tx.deleteParts(b, u, p.Number, p.Number); err != nil {
 			return err
 		}
-		return tx.write(b.Rule.Lock, "INSERT INTO part VALUES ($1, $2, $3, $4, $5, $6, $7)",
+		return tx.execLogged(b.Rule.Lock, "INSERT INTO part VALUES ($1, $2, $3, $4, $5, $6, $7)",
 			[]byte(u.ID), p.Number, p.Size, p.ETag, p.Checksum, p.Modified.UnixMilli(), pack(p.Segments))
 	})
 }
 
-// Parts returns the parts of an upload after a number, in order.
-func (c *Catalogue) Parts(ctx context.Context, u Upload, after, limit int) ([]Part, error) {
+// ListParts returns the parts of an upload after a number, in order.
+func (c *Catalog) ListParts(ctx context.Context, u Upload, after, limit int) ([]Part, error) {
 	return c.reader(ctx).parts(u, after+1, maxParts, limit)
 }
 
-const someParts = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
+const fromPartRange = "FROM part WHERE upload = $1 AND number BETWEEN $2 AND $3"
 
-func (s session) parts(u Upload, first, last, limit int) ([]Part, error) {
-	return all(s, func(scan scanner) (p Part, err error) {
+func (s querier) parts(u Upload, first, last, limit int) ([]Part, error) {
+	return queryAll(s, func(scan rowScanner) (p Part, err error) {
 		var packed []byte
 		var modified int64
 		if err := scan(&p.Number, &p.Size, &p.ETag, &p.Checksum, &modified, &packed); err != nil {
@@ -106,10 +106,10 @@ func (s session) parts(u Upload, first, last, limit int) ([]Part, error) {
 		p.Modified = time.UnixMilli(modified)
 		p.Segments, err = unpack[Segment](packed)
 		return p, err
-	}, "SELECT number, size, etag, checksum, modified, segments "+someParts+" ORDER BY number LIMIT $4", []byte(u.ID), first, last, limit)
+	}, "SELECT number, size, etag, checksum, modified, segments "+fromPartRange+" ORDER BY number LIMIT $4", []byte(u.ID), first, last, limit)
 }
 
-func (tx *transaction) dropParts(b Bucket, u Upload, first, last int) error {
+func (tx *transaction) deleteParts(b Bucket, u Upload, first, last int) error {
 	parts, err := tx.parts(u, first, last, maxParts)
 	if err != nil || len(parts) == 0 {
 		return err
@@ -118,16 +118,16 @@ func (tx *transaction) dropParts(b Bucket, u Upload, first, last int) error {
 	for _, p := range parts {
 		segments = append(segments, p.Segments...)
 	}
-	if err := tx.refer(b.Rule.Lock, segments, -1); err != nil {
+	if err := tx.addBlobRefs(b.Rule.Lock, segments, -1); err != nil {
 		return err
 	}
-	return tx.write(b.Rule.Lock, "DELETE "+someParts, []byte(u.ID), first, last)
+	return tx.execLogged(b.Rule.Lock, "DELETE "+fromPartRange, []byte(u.ID), first, last)
 }
 
-// Complete ends an upload with the object that assemble makes of its parts. It moves no byte. No part
+// CompleteUpload ends an upload with the object that assemble makes of its parts. It moves no byte. No part
 // changes while assemble runs.
-func (c *Catalogue) Complete(ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Condition) (o Object, err error) {
-	err = c.changeUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
+func (c *Catalog) CompleteUpload(ctx context.Context, bucket int64, u Upload, assemble func([]Part) (Object, error), when Precondition) (o Object, err error) {
+	err = c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error {
 		parts, err := tx.parts(u, 1, maxParts, maxParts)
 		if err != nil {
 			return err
@@ -135,25 +135,25 @@ func (c *Catalogue) Complete(ctx context.Context, bucket int64, u Upload, assemb
 		if o, err = assemble(parts); err != nil {
 			return err
 		}
-		if err := tx.refer(b.Rule.Lock, o.Segments, 1); err != nil {
+		if err := tx.addBlobRefs(b.Rule.Lock, o.Segments, 1); err != nil {
 			return err
 		}
-		if o, err = tx.push(b, o, when); err != nil {
+		if o, err = tx.insertLatestVersion(b, o, when); err != nil {
 			return err
 		}
-		return tx.endUpload(b, u)
+		return tx.deleteUpload(b, u)
 	})
 	return o, err
 }
 
-// Abort ends an upload without an object.
-func (c *Catalogue) Abort(ctx context.Context, bucket int64, u Upload) error {
-	return c.changeUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error { return tx.endUpload(b, u) })
+// AbortUpload ends an upload without an object.
+func (c *Catalog) AbortUpload(ctx context.Context, bucket int64, u Upload) error {
+	return c.updateUpload(ctx, bucket, u, func(tx *transaction, b Bucket) error { return tx.deleteUpload(b, u) })
 }
 
-func (tx *transaction) endUpload(b Bucket, u Upload) error {
-	if err := tx.dropParts(b, u, 1, maxParts); err != nil {
+func (tx *transaction) deleteUpload(b Bucket, u Upload) error {
+	if err := tx.deleteParts(b, u, 1, maxParts); err != nil {
 		return err
 	}
-	return tx.write(b.Rule.Lock, "DELETE FROM upload "+oneUpload, b.ID, []byte(u.Key), []byte(u.ID))
+	return tx.execLogged(b.Rule.Lock, "DELETE FROM upload "+whereUpload, b.ID, []byte(u.Key), []byte(u.ID))
 }

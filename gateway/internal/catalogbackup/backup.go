@@ -31,211 +31,213 @@ import (
 
 // Reasons why a gateway must not use its catalogue.
 var (
-	ErrMissing = errors.New("there are objects already, and this catalogue is empty. Start the gateway with the --data-dir or the database that has them. " +
+	ErrCatalogEmpty = errors.New("there are objects already, and this catalogue is empty. Start the gateway with the --data-dir or the database that has them. " +
 		"If that is lost, use --restore: it fills this catalogue from the stores, and ends the gateways of the previous one")
-	ErrReplaced = errors.New("another catalogue has replaced this one, by a restore. This gateway does not know the changes since, so it must not serve. " +
+	ErrCatalogReplaced = errors.New("another catalogue has replaced this one, by a restore. This gateway does not know the changes since, so it must not serve. " +
 		"Keep this catalogue, and use the gateways of the new one")
-	ErrOld = errors.New("the catalogue lacks changes that its backup has. Was it brought back from a copy, or did a standby that lagged take over? " +
+	ErrCatalogStale = errors.New("the catalogue lacks changes that its backup has. Was it brought back from a copy, or did a standby that lagged take over? " +
 		"Keep it, and start with --restore and an empty --data-dir or database")
 )
 
 const (
-	every = time.Second     // time between two looks for changes
-	lease = 3 * time.Second // time after which another gateway takes over the work
-	// lagAlarm is the lag from which there is an alarm.
-	lagAlarm = 30 * time.Second
+	pollInterval  = time.Second     // time between two looks for changes
+	leaseDuration = 3 * time.Second // time after which another gateway takes over the work
+	// lagAlarmThreshold is the lag from which there is an alarm.
+	lagAlarmThreshold = 30 * time.Second
 )
 
-// Backup is the backup of one catalogue. It is safe for concurrent use.
-type Backup struct {
-	Catalogue *catalog.Catalogue
-	Stores    *blob.Stores
-	Heads     Heads
-	Dir       string // where pieces are put together
+// Manager is the backup of one catalogue. It is safe for concurrent use.
+type Manager struct {
+	Catalog   *catalog.Catalog
+	Blobs     *blob.Store
+	Manifests ManifestStore
+	TempDir   string // where pieces are put together
 	Log       *slog.Logger
 
 	// Run owns the next two fields.
-	dumped   error     // result of the last dump
-	nextDump time.Time // earliest time for the next one
+	lastDumpErr error     // result of the last dump
+	nextDump    time.Time // earliest time for the next one
 
-	mu      sync.Mutex // guards the next fields
-	seen    head       // last head that was read
-	behind  time.Time  // time since which the backup lacks the change wanted; zero if it has it
-	wanted  int64
-	failure error // result of the last attempt to save
+	mu            sync.Mutex // guards the next fields
+	lastManifest  manifest   // last head that was read
+	laggingSince  time.Time  // time since which the backup lacks the change wanted; zero if it has it
+	awaitedChange int64
+	lastSaveErr   error // result of the last attempt to save
 }
 
-// Open begins the backup if there is none. Errors: ErrMissing, ErrReplaced, ErrOld.
-func (b *Backup) Open(ctx context.Context) error {
-	h, err := readHead(ctx, b.Heads)
+// Open begins the backup if there is none. Errors: ErrCatalogEmpty, ErrCatalogReplaced, ErrCatalogStale.
+func (b *Manager) Open(ctx context.Context) error {
+	h, err := readManifest(ctx, b.Manifests)
 	if err == nil && h.version == 0 {
-		err = head{Catalogue: b.Catalogue.ID()}.write(ctx, b.Heads)
+		err = manifest{Catalog: b.Catalog.ID()}.write(ctx, b.Manifests)
 	}
 	if err != nil && secret.CodeOf(err) != secret.CodeConflict {
 		return err
 	}
-	if _, err = b.confirm(ctx); isFinal(err) {
-		if last, failed := b.Catalogue.Last(ctx); failed == nil && last == 0 {
-			return ErrMissing
+	if _, err = b.verifyManifest(ctx); isFatal(err) {
+		if last, failed := b.Catalog.LastChangeNumber(ctx); failed == nil && last == 0 {
+			return ErrCatalogEmpty
 		}
 	}
 	return err
 }
 
-func isFinal(err error) bool { return errors.Is(err, ErrReplaced) || errors.Is(err, ErrOld) }
+func isFatal(err error) bool {
+	return errors.Is(err, ErrCatalogReplaced) || errors.Is(err, ErrCatalogStale)
+}
 
-// confirm reads the head, and checks that the catalogue continues it.
-func (b *Backup) confirm(ctx context.Context) (head, error) {
-	h, err := readHead(ctx, b.Heads)
+// verifyManifest reads the head, and checks that the catalogue continues it.
+func (b *Manager) verifyManifest(ctx context.Context) (manifest, error) {
+	h, err := readManifest(ctx, b.Manifests)
 	if err != nil {
 		return h, err
 	}
 	if h.version == 0 {
 		return h, errors.New("the secret with the head of the backup is gone; restart the gateway to begin a new backup")
 	}
-	if h.Catalogue != b.Catalogue.ID() {
-		return h, ErrReplaced
+	if h.Catalog != b.Catalog.ID() {
+		return h, ErrCatalogReplaced
 	}
-	if err = b.Catalogue.Confirm(ctx, h.last().Point); errors.Is(err, catalog.ErrDiverged) {
-		return h, ErrOld
+	if err = b.Catalog.VerifyCheckpoint(ctx, h.lastPart().Checkpoint); errors.Is(err, catalog.ErrDiverged) {
+		return h, ErrCatalogStale
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.seen = h
+	b.lastManifest = h
 	return h, err
 }
 
-// Run saves changes until ctx ends. Of several gateways, one does that. Errors: ErrReplaced, ErrOld.
-func (b *Backup) Run(ctx context.Context) error {
-	tick, holder := time.NewTicker(every), rand.Text()
+// Run saves changes until ctx ends. Of several gateways, one does that. Errors: ErrCatalogReplaced, ErrCatalogStale.
+func (b *Manager) Run(ctx context.Context) error {
+	tick, holder := time.NewTicker(pollInterval), rand.Text()
 	defer tick.Stop()
 	for {
 		var err error
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-b.Heads.HeadChanged():
-			if _, err = b.confirm(ctx); err == nil {
+		case <-b.Manifests.BackupManifestChanged():
+			if _, err = b.verifyManifest(ctx); err == nil {
 				continue
 			}
 		case <-tick.C:
-			err = b.step(ctx, holder)
+			err = b.saveIfLeaseHolder(ctx, holder)
 		}
-		if isFinal(err) {
+		if isFatal(err) {
 			return err
 		}
 		if ctx.Err() == nil {
-			b.note(err)
+			b.recordSaveResult(err)
 		}
 	}
 }
 
-// step saves what is missing, unless another gateway has the lease.
-func (b *Backup) step(ctx context.Context, holder string) error {
-	last, err := b.Catalogue.Last(ctx)
-	if err != nil || b.track(last) {
+// saveIfLeaseHolder saves what is missing, unless another gateway has the lease.
+func (b *Manager) saveIfLeaseHolder(ctx context.Context, holder string) error {
+	last, err := b.Catalog.LastChangeNumber(ctx)
+	if err != nil || b.updateLag(last) {
 		return err
 	}
-	if _, err := b.confirm(ctx); err != nil {
+	if _, err := b.verifyManifest(ctx); err != nil {
 		return err
 	}
-	if ok, err := b.Catalogue.Lease(ctx, "backup", holder, lease); !ok {
+	if ok, err := b.Catalog.AcquireLease(ctx, "backup", holder, leaseDuration); !ok {
 		return err
 	}
-	defer b.keepLease(ctx, holder)()
+	defer b.startLeaseRenewal(ctx, holder)()
 	saved := b.Save(ctx)
-	h, err := b.confirm(ctx)
+	h, err := b.verifyManifest(ctx)
 	switch begin := time.Now(); {
 	case err != nil:
 		return err
-	case !h.needsDump(b.Stores):
-		b.dumped = nil
+	case !h.needsDump(b.Blobs):
+		b.lastDumpErr = nil
 	case begin.After(b.nextDump):
 		// No change is saved during a dump, so dumps take a tenth of the time at most.
-		b.dumped = b.dump(ctx)
+		b.lastDumpErr = b.writeFullDump(ctx)
 		b.nextDump = begin.Add(10 * time.Since(begin))
 	}
-	return cmp.Or(saved, b.dumped)
+	return cmp.Or(saved, b.lastDumpErr)
 }
 
-// keepLease renews the lease until stop is called.
-func (b *Backup) keepLease(ctx context.Context, holder string) (stop func()) {
+// startLeaseRenewal renews the lease until stop is called.
+func (b *Manager) startLeaseRenewal(ctx context.Context, holder string) (stop func()) {
 	working, stop := context.WithCancel(ctx)
 	go func() {
-		for wait.Sleep(working, every) {
-			_, _ = b.Catalogue.Lease(ctx, "backup", holder, lease) // without it, work is only done twice
+		for wait.Sleep(working, pollInterval) {
+			_, _ = b.Catalog.AcquireLease(ctx, "backup", holder, leaseDuration) // without it, work is only done twice
 		}
 	}()
 	return stop
 }
 
-// track notes the last change of the catalogue, and reports whether there is nothing to do.
-func (b *Backup) track(last int64) bool {
+// updateLag notes the last change of the catalogue, and reports whether there is nothing to do.
+func (b *Manager) updateLag(last int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	saved := b.seen.last().Number
-	if saved >= b.wanted {
-		b.wanted, b.behind = last, time.Now()
+	saved := b.lastManifest.lastPart().Number
+	if saved >= b.awaitedChange {
+		b.awaitedChange, b.laggingSince = last, time.Now()
 	}
 	if saved >= last {
-		b.behind = time.Time{}
+		b.laggingSince = time.Time{}
 	}
-	return saved == last && b.failure == nil && !b.seen.needsDump(b.Stores)
+	return saved == last && b.lastSaveErr == nil && !b.lastManifest.needsDump(b.Blobs)
 }
 
-func (b *Backup) note(err error) {
+func (b *Manager) recordSaveResult(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if err != nil && b.failure == nil {
+	if err != nil && b.lastSaveErr == nil {
 		b.Log.Error("saving the catalogue failed; retrying every second", "error", err)
-	} else if err == nil && b.failure != nil {
+	} else if err == nil && b.lastSaveErr != nil {
 		b.Log.Info("the catalogue is saved again")
 	}
-	b.failure = err
+	b.lastSaveErr = err
 }
 
-// Uses reports whether the backup has a copy in a store.
-func (b *Backup) Uses(store string) bool {
+// UsesBackend reports whether the backup has a copy in a store.
+func (b *Manager) UsesBackend(store string) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return slices.ContainsFunc(b.seen.Pieces, func(p piece) bool { return slices.Contains(p.Stores, store) })
+	return slices.ContainsFunc(b.lastManifest.Parts, func(p part) bool { return slices.Contains(p.Backends, store) })
 }
 
-// Obsolete returns the time before which no head of the last day has a piece.
-func (b *Backup) Obsolete() time.Time {
+// ObsoleteBefore returns the time before which no head of the last day has a piece.
+func (b *Manager) ObsoleteBefore() time.Time {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.seen.Pieces) == 0 {
+	if len(b.lastManifest.Parts) == 0 {
 		return time.Time{}
 	}
-	return b.seen.Pieces[0].Made.Add(-dumpEvery - 25*time.Hour)
+	return b.lastManifest.Parts[0].Created.Add(-dumpInterval - 25*time.Hour)
 }
 
 // Lag returns the age of the oldest change that the backup lacks.
-func (b *Backup) Lag() time.Duration {
+func (b *Manager) Lag() time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.behind.IsZero() {
+	if b.laggingSince.IsZero() {
 		return 0
 	}
-	return time.Since(b.behind)
+	return time.Since(b.laggingSince)
 }
 
 // Alarms says what an operator has to mend.
-func (b *Backup) Alarms() (alarms []string) {
-	if lag := b.Lag(); lag > lagAlarm {
+func (b *Manager) Alarms() (alarms []string) {
+	if lag := b.Lag(); lag > lagAlarmThreshold {
 		alarms = append(alarms, fmt.Sprintf("the backup of the catalogue lacks the changes of the last %s; a loss of the catalogue would lose them", lag.Round(time.Second)))
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.failure != nil {
-		alarms = append(alarms, fmt.Sprintf("saving the catalogue failed, and is retried: %v", b.failure))
+	if b.lastSaveErr != nil {
+		alarms = append(alarms, fmt.Sprintf("saving the catalogue failed, and is retried: %v", b.lastSaveErr))
 	}
-	for _, p := range b.seen.Pieces {
-		for lock, copies := range p.Short {
+	for _, p := range b.lastManifest.Parts {
+		for lock, copies := range p.UnderReplicated {
 			if copies < 2 {
 				alarms = append(alarms, fmt.Sprintf("a part of the backup for %s has %s; bring their stores back, or add one",
-					bucketsOf(lock), [...]string{"no copy", "only one copy"}[copies]))
+					describeLockedBuckets(lock), [...]string{"no copy", "only one copy"}[copies]))
 			}
 		}
 	}

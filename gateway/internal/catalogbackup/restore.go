@@ -12,14 +12,14 @@ import (
 
 // Restore fills an empty catalogue from the backup, and ends the gateways of the previous catalogue.
 // It leaves out the buckets with the abandoned locks. After an error it can be repeated.
-func (b *Backup) Restore(ctx context.Context, abandoned []placement.Lock) error {
-	h, err := readHead(ctx, b.Heads)
+func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock) error {
+	h, err := readManifest(ctx, b.Manifests)
 	if err != nil {
 		return err
 	}
 	load := func(apply func(catalog.Statement) error) error {
-		for i, p := range h.Pieces {
-			if err := p.read(ctx, b.Stores, abandoned, apply); err != nil {
+		for i, p := range h.Parts {
+			if err := p.read(ctx, b.Blobs, abandoned, apply); err != nil {
 				return fmt.Errorf("restoring piece %d of the catalogue's backup: %w", i+1, err)
 			}
 		}
@@ -30,21 +30,21 @@ func (b *Backup) Restore(ctx context.Context, abandoned []placement.Lock) error 
 		return fmt.Errorf("%w; nothing was changed; bring one of these stores back, or see docs/gateway.md if they are all lost", err)
 	}
 	for taken := false; !taken; taken = err == nil {
-		if h, err = readHead(ctx, b.Heads); err == nil {
-			h.Catalogue = b.Catalogue.ID()
-			if len(abandoned) > 0 && len(h.Pieces) > 0 {
-				h.Pieces[0].Made = time.Now().Add(-dumpEvery) // so that a dump without them follows
+		if h, err = readManifest(ctx, b.Manifests); err == nil {
+			h.Catalog = b.Catalog.ID()
+			if len(abandoned) > 0 && len(h.Parts) > 0 {
+				h.Parts[0].Created = time.Now().Add(-dumpInterval) // so that a dump without them follows
 			}
-			err = h.write(ctx, b.Heads)
+			err = h.write(ctx, b.Manifests)
 		}
 		if err != nil && secret.CodeOf(err) != secret.CodeConflict {
 			return err
 		}
 	}
-	if err := b.Catalogue.Restore(ctx, h.last().Number, load); err != nil {
+	if err := b.Catalog.Restore(ctx, h.lastPart().Number, load); err != nil {
 		return err
 	}
-	for _, lock := range h.last().missing() {
+	for _, lock := range h.lastPart().missingLocks() {
 		b.Log.Warn("some buckets are restored to the time before their stores failed", "region_lock", lock)
 	}
 	return b.Open(ctx)

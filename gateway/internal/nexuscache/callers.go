@@ -16,31 +16,31 @@ type accessKey struct {
 	grant  authz.Grant
 }
 
-// workload gives a grant to one SPIFFE id, or to all ids below a prefix.
-type workload struct {
-	id    string // ends with "/" if it is a prefix
-	grant authz.Grant
+// workloadGrant gives a grant to one SPIFFE id, or to all ids below a prefix.
+type workloadGrant struct {
+	idOrPrefix string // ends with "/" if it is a prefix
+	grant      authz.Grant
 }
 
-func (w workload) covers(spiffeID string) bool {
-	return w.id == spiffeID || strings.HasSuffix(w.id, "/") && strings.HasPrefix(spiffeID, w.id)
+func (w workloadGrant) matches(spiffeID string) bool {
+	return w.idOrPrefix == spiffeID || strings.HasSuffix(w.idOrPrefix, "/") && strings.HasPrefix(spiffeID, w.idOrPrefix)
 }
 
-var rights = map[string]authz.Right{"none": authz.None, "read": authz.Read, "write": authz.Write, "own": authz.Own}
+var rightsByName = map[string]authz.Right{"none": authz.RightNone, "read": authz.RightRead, "write": authz.RightWrite, "own": authz.RightOwn}
 
 // parseGrant reads a grant from a secret that has one other field.
 func parseGrant(fields map[string]string, other string) (g authz.Grant, err error) {
-	if err := only(fields, other, "tenant", "right", "countries", "class"); err != nil {
+	if err := rejectUnknownFields(fields, other, "tenant", "right", "countries", "class"); err != nil {
 		return g, err
 	}
-	right, ok := rights[fields["right"]]
+	right, ok := rightsByName[fields["right"]]
 	if g.Tenant, g.Right = fields["tenant"], right; g.Tenant == "" || !ok {
 		return g, errors.New("it needs a tenant, and a right: none, read, write or own")
 	}
-	if g.Rule.Lock, err = placement.ParseLock(fields["countries"]); err != nil {
+	if g.PlacementRule.Lock, err = placement.ParseRegionLock(fields["countries"]); err != nil {
 		return g, err
 	}
-	g.Rule.Class, err = placement.ClassOf(fields["class"])
+	g.PlacementRule.Class, err = placement.ClassByName(fields["class"])
 	return g, err
 }
 
@@ -52,63 +52,63 @@ func parseAccessKey(fields map[string]string) (k accessKey, err error) {
 	return k, err
 }
 
-func parseWorkload(fields map[string]string) (w workload, err error) {
+func parseWorkload(fields map[string]string) (w workloadGrant, err error) {
 	kind, id, _ := strings.Cut(fields["spiffeid"], ":")
 	want := "exact"
 	if strings.HasSuffix(id, "/") {
 		want = "prefix"
 	}
-	if w.id = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
+	if w.idOrPrefix = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
 		return w, errors.New("its spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ with a slash at the end")
 	}
 	w.grant, err = parseGrant(fields, "spiffeid")
 	return w, err
 }
 
-// Caller returns the holder of an access key or a session, and the secret that it signs with. Errors:
+// LookupCaller returns the holder of an access key or a session, and the secret that it signs with. Errors:
 // ErrStale, and those of package authz.
-func (s *Source) Caller(key, token string) (c authz.Caller, secret string, err error) {
-	if err := s.Check(); err != nil {
+func (s *Cache) LookupCaller(key, token string) (c authz.Caller, secret string, err error) {
+	if err := s.CheckFresh(); err != nil {
 		return c, "", err
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if token == "" {
-		k, ok := s.known.keys[key]
+		k, ok := s.secrets.accessKeys[key]
 		if !ok {
-			return c, "", authz.ErrNoKey
+			return c, "", authz.ErrUnknownAccessKey
 		}
-		return authz.Caller{Key: strings.Clone(key), Grant: k.grant}, k.secret, nil
+		return authz.Caller{AccessKeyID: strings.Clone(key), Grant: k.grant}, k.secret, nil
 	}
-	if c.SPIFFEID, secret, err = s.known.sessions.Open(key, token, time.Now()); err == nil {
-		c.Grant = s.known.grantOf(c.SPIFFEID)
+	if c.SPIFFEID, secret, err = s.secrets.sessionKey.VerifyToken(key, token, time.Now()); err == nil {
+		c.Grant = s.secrets.grantOf(c.SPIFFEID)
 	}
 	return c, secret, err
 }
 
 // grantOf returns the grant with the longest pattern that covers an id. Among equals, the first name
 // decides.
-func (s *settings) grantOf(spiffeID string) authz.Grant {
-	var best workload
+func (s *cachedSecrets) grantOf(spiffeID string) authz.Grant {
+	var best workloadGrant
 	var bestName string
 	for name, w := range s.workloads {
-		if w.covers(spiffeID) && (len(w.id) > len(best.id) || w.id == best.id && name < bestName) {
+		if w.matches(spiffeID) && (len(w.idOrPrefix) > len(best.idOrPrefix) || w.idOrPrefix == best.idOrPrefix && name < bestName) {
 			best, bestName = w, name
 		}
 	}
 	return best.grant
 }
 
-// BeginSession returns temporary credentials for an identity.
-func (s *Source) BeginSession(spiffeID string, end time.Time) (objects.Credentials, error) {
-	if err := s.Check(); err != nil {
+// IssueCredentials returns temporary credentials for an identity.
+func (s *Cache) IssueCredentials(spiffeID string, end time.Time) (objects.Credentials, error) {
+	if err := s.CheckFresh(); err != nil {
 		return objects.Credentials{}, err
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if s.known.sessions == nil {
+	if s.secrets.sessionKey == nil {
 		return objects.Credentials{}, secret.Errorf(secret.CodeUnavailable,
 			"the gateway has no key for sessions; an operator can make one: openssl rand -hex 32 | spikectl secret put %ssessions key=-", s.prefix)
 	}
-	return s.known.sessions.Begin(spiffeID, end), nil
+	return s.secrets.sessionKey.IssueCredentials(spiffeID, end), nil
 }

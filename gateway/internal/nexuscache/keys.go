@@ -11,20 +11,20 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// ErrRevoked means that the key of a bucket was deleted or replaced.
-var ErrRevoked = errors.New("the key of the bucket is revoked")
+// ErrBucketKeyRevoked means that the key of a bucket was deleted or replaced.
+var ErrBucketKeyRevoked = errors.New("the key of the bucket is revoked")
 
 var errDeleted = errors.New("was deleted")
 
-// headName is the secret with the head of the catalogue's backup.
-const headName = "catalogue"
+// backupManifestSecret is the secret with the head of the catalogue's backup.
+const backupManifestSecret = "catalogue"
 
-func (s *Source) deleted(name string) error {
+func (s *Cache) deletedSecretError(name string) error {
 	return fmt.Errorf("%s%s %w, and the gateway needs it; bring it back: spikectl secret undelete %[1]s%[2]s", s.prefix, name, errDeleted)
 }
 
 // put writes a secret if its current version is the given one.
-func (s *Source) put(ctx context.Context, name string, fields map[string]string, version *secret.Version) error {
+func (s *Cache) put(ctx context.Context, name string, fields map[string]string, version *secret.Version) error {
 	if _, err := s.client.Put(ctx, s.prefix+name, fields, version); err != nil {
 		return fmt.Errorf("writing %s%s: %w", s.prefix, name, err)
 	}
@@ -32,15 +32,15 @@ func (s *Source) put(ctx context.Context, name string, fields map[string]string,
 }
 
 // remove deletes a secret. An operator can bring it back.
-func (s *Source) remove(ctx context.Context, name string) error {
+func (s *Cache) remove(ctx context.Context, name string) error {
 	if _, err := s.client.Delete(ctx, s.prefix+name); err != nil && secret.CodeOf(err) != secret.CodeNotFound {
 		return fmt.Errorf("deleting %s%s: %w", s.prefix, name, err)
 	}
 	return nil
 }
 
-// getVital returns a secret that nothing can replace. fields is nil if it never existed.
-func (s *Source) getVital(ctx context.Context, name string) (fields map[string]string, version secret.Version, err error) {
+// getIrreplaceable returns a secret that nothing can replace. fields is nil if it never existed.
+func (s *Cache) getIrreplaceable(ctx context.Context, name string) (fields map[string]string, version secret.Version, err error) {
 	fields, answer, err := s.client.Get(ctx, s.prefix+name, 0)
 	refusal, _ := errors.AsType[*secret.Error](err)
 	switch {
@@ -49,22 +49,22 @@ func (s *Source) getVital(ctx context.Context, name string) (fields map[string]s
 	case secret.CodeOf(err) != secret.CodeNotFound:
 		return nil, 0, fmt.Errorf("reading %s%s: %w", s.prefix, name, err)
 	case refusal.Reason == secret.ReasonDeleted:
-		return nil, 0, s.deleted(name)
+		return nil, 0, s.deletedSecretError(name)
 	}
 	return nil, 0, nil
 }
 
-func (s *Source) createKey(ctx context.Context, name string, key blob.Key) error {
+func (s *Cache) createKey(ctx context.Context, name string, key blob.Key) error {
 	return s.put(ctx, name, map[string]string{"key": hex.EncodeToString(key[:])}, new(secret.Version(0)))
 }
 
 // ensureKey returns a key, and creates it if it never existed.
-func (s *Source) ensureKey(ctx context.Context, name string) ([]byte, error) {
-	fields, _, err := s.getVital(ctx, name)
+func (s *Cache) ensureKey(ctx context.Context, name string) ([]byte, error) {
+	fields, _, err := s.getIrreplaceable(ctx, name)
 	if err == nil && fields == nil {
 		// After a conflict, another gateway was faster.
 		if err = s.createKey(ctx, name, blob.NewKey()); err == nil || secret.CodeOf(err) == secret.CodeConflict {
-			fields, _, err = s.getVital(ctx, name)
+			fields, _, err = s.getIrreplaceable(ctx, name)
 		}
 	}
 	if err != nil {
@@ -91,11 +91,11 @@ func parseBucketKey(fields map[string]string) (k blob.Key, err error) {
 	return k, err
 }
 
-// Namespace returns the key for hashed names.
-func (s *Source) Namespace() []byte { return s.namespace }
+// NameHashKey returns the key for hashed names.
+func (s *Cache) NameHashKey() []byte { return s.nameHashKey }
 
-// Database returns the URL of PostgreSQL, or "" if the catalogue is in a file.
-func (s *Source) Database(ctx context.Context) (string, error) {
+// DatabaseURL returns the URL of PostgreSQL, or "" if the catalogue is in a file.
+func (s *Cache) DatabaseURL(ctx context.Context) (string, error) {
 	fields, err := s.get(ctx, "database")
 	if fields != nil && fields["url"] == "" {
 		err = fmt.Errorf("%sdatabase needs the field url", s.prefix)
@@ -107,21 +107,21 @@ func bucketKeyName(bucket string, id int64) string { return fmt.Sprintf("%s/%016
 
 // CreateBucketKey makes the key for a new bucket. It returns the key's id, which the bucket takes as
 // its own. So no other key can ever pass for it.
-func (s *Source) CreateBucketKey(ctx context.Context, bucket string) (id int64, err error) {
+func (s *Cache) CreateBucketKey(ctx context.Context, bucket string) (id int64, err error) {
 	key := blob.NewKey()
 	return key.ID(), s.createKey(ctx, "buckets/"+bucketKeyName(bucket, key.ID()), key)
 }
 
 // DeleteBucketKey deletes the key of a bucket that does not exist. An operator can bring it back.
-func (s *Source) DeleteBucketKey(ctx context.Context, bucket string, id int64) error {
+func (s *Cache) DeleteBucketKey(ctx context.Context, bucket string, id int64) error {
 	return s.remove(ctx, "buckets/"+bucketKeyName(bucket, id))
 }
 
-// BucketKey returns the key of a bucket. Error: ErrRevoked.
-func (s *Source) BucketKey(ctx context.Context, bucket string, id int64) (blob.Key, error) {
+// BucketKey returns the key of a bucket. Error: ErrBucketKeyRevoked.
+func (s *Cache) BucketKey(ctx context.Context, bucket string, id int64) (blob.Key, error) {
 	name := bucketKeyName(bucket, id)
 	s.mu.RLock()
-	key, ok := s.known.buckets[name]
+	key, ok := s.secrets.bucketKeys[name]
 	s.mu.RUnlock()
 	if !ok { // the watch may not have brought a new key yet
 		fields, err := s.get(ctx, "buckets/"+name)
@@ -131,21 +131,21 @@ func (s *Source) BucketKey(ctx context.Context, bucket string, id int64) (blob.K
 		key, _ = parseBucketKey(fields) // the id decides
 	}
 	if key.ID() != id {
-		return blob.Key{}, ErrRevoked
+		return blob.Key{}, ErrBucketKeyRevoked
 	}
 	return key, nil
 }
 
-// Head implements catalogbackup.Heads.
-func (s *Source) Head(ctx context.Context) (text string, version secret.Version, err error) {
-	fields, version, err := s.getVital(ctx, headName)
+// BackupManifest implements catalogbackup.ManifestStore.
+func (s *Cache) BackupManifest(ctx context.Context) (text string, version secret.Version, err error) {
+	fields, version, err := s.getIrreplaceable(ctx, backupManifestSecret)
 	return fields["head"], version, err
 }
 
-// SetHead implements catalogbackup.Heads.
-func (s *Source) SetHead(ctx context.Context, text string, version secret.Version) error {
-	return s.put(ctx, headName, map[string]string{"head": text}, &version)
+// SetBackupManifest implements catalogbackup.ManifestStore.
+func (s *Cache) SetBackupManifest(ctx context.Context, text string, version secret.Version) error {
+	return s.put(ctx, backupManifestSecret, map[string]string{"head": text}, &version)
 }
 
-// HeadChanged implements catalogbackup.Heads.
-func (s *Source) HeadChanged() <-chan struct{} { return s.headChanged }
+// BackupManifestChanged implements catalogbackup.ManifestStore.
+func (s *Cache) BackupManifestChanged() <-chan struct{} { return s.manifestChanged }

@@ -13,8 +13,8 @@ import (
 	"strings"
 )
 
-// Store is a place for copies, as its operator described it.
-type Store struct {
+// Location is a place for copies, as its operator described it.
+type Location struct {
 	Name     string // unique, and never given to another store
 	Provider string // company that runs the store
 	Region   string // the provider's name of the region
@@ -22,45 +22,45 @@ type Store struct {
 }
 
 // site is a place that fails as a whole.
-func (s Store) site() string { return s.Provider + "/" + s.Region }
+func (s Location) site() string { return s.Provider + "/" + s.Region }
 
-// Class says how many copies an object has, and how they are spread.
-type Class struct {
-	Name       string // name in S3's header x-amz-storage-class
-	Copies     int    // number of stores that hold the object
-	Quorum     int    // copies that a write waits for, if fewer than Copies; a repair adds the others
-	Regions    int    // least number of different regions
-	Sites      int    // least number of different pairs of provider and region
-	OneCountry bool   // all copies lie in one country
+// StorageClass says how many copies an object has, and how they are spread.
+type StorageClass struct {
+	Name          string // name in S3's header x-amz-storage-class
+	Copies        int    // number of stores that hold the object
+	WriteQuorum   int    // copies that a write waits for, if fewer than Copies; a repair adds the others
+	MinRegions    int    // least number of different regions
+	MinSites      int    // least number of different pairs of provider and region
+	SingleCountry bool   // all copies lie in one country
 }
 
-// Classes are the classes that exist. The names are AWS's, because its clients refuse others.
-var Classes = []Class{
-	{Name: "STANDARD", Copies: 3, Regions: 2},
-	{Name: "ONEZONE_IA", Copies: 2, Sites: 2, OneCountry: true},
-	{Name: "STANDARD_IA", Copies: 5, Quorum: 3, Regions: 2},
+// StorageClasses are the classes that exist. The names are AWS's, because its clients refuse others.
+var StorageClasses = []StorageClass{
+	{Name: "STANDARD", Copies: 3, MinRegions: 2},
+	{Name: "ONEZONE_IA", Copies: 2, MinSites: 2, SingleCountry: true},
+	{Name: "STANDARD_IA", Copies: 5, WriteQuorum: 3, MinRegions: 2},
 }
 
-// ErrClass means that no class has this name.
-var ErrClass = errors.New("there is no such storage class")
+// ErrUnknownClass means that no class has this name.
+var ErrUnknownClass = errors.New("there is no such storage class")
 
-// ClassOf returns the class with the given name. The empty name selects the first class.
-func ClassOf(name string) (Class, error) {
+// ClassByName returns the class with the given name. The empty name selects the first class.
+func ClassByName(name string) (StorageClass, error) {
 	if name == "" {
-		return Classes[0], nil
+		return StorageClasses[0], nil
 	}
-	if i := slices.IndexFunc(Classes, func(c Class) bool { return c.Name == name }); i >= 0 {
-		return Classes[i], nil
+	if i := slices.IndexFunc(StorageClasses, func(c StorageClass) bool { return c.Name == name }); i >= 0 {
+		return StorageClasses[i], nil
 	}
-	return Class{}, ErrClass
+	return StorageClass{}, ErrUnknownClass
 }
 
-// Lock is the set of countries that may hold an object. The zero Lock allows every country.
-type Lock string // sorted codes, separated by commas
+// RegionLock is the set of countries that may hold an object. The zero RegionLock allows every country.
+type RegionLock string // sorted codes, separated by commas
 
-// ParseLock reads codes of countries, separated by commas. It refuses everything else, because a lock
+// ParseRegionLock reads codes of countries, separated by commas. It refuses everything else, because a lock
 // with a mistyped code would hold nothing or too much.
-func ParseLock(text string) (Lock, error) {
+func ParseRegionLock(text string) (RegionLock, error) {
 	if text == "" {
 		return "", nil
 	}
@@ -73,14 +73,14 @@ func ParseLock(text string) (Lock, error) {
 		codes[i] = code
 	}
 	slices.Sort(codes)
-	return Lock(strings.Join(slices.Compact(codes), ",")), nil
+	return RegionLock(strings.Join(slices.Compact(codes), ",")), nil
 }
 
-// ErrNowhere means that locks have no country in common.
-var ErrNowhere = errors.New("no country is in all of these locks")
+// ErrNoCommonCountry means that locks have no country in common.
+var ErrNoCommonCountry = errors.New("no country is in all of these locks")
 
-// Common returns the lock that allows what all given locks allow. Error: ErrNowhere.
-func Common(locks ...Lock) (common Lock, err error) {
+// IntersectLocks returns the lock that allows what all given locks allow. Error: ErrNoCommonCountry.
+func IntersectLocks(locks ...RegionLock) (common RegionLock, err error) {
 	for _, lock := range locks {
 		switch {
 		case common == "":
@@ -88,9 +88,9 @@ func Common(locks ...Lock) (common Lock, err error) {
 		case lock != "":
 			both := slices.DeleteFunc(strings.Split(string(common), ","), func(country string) bool { return !slices.Contains(strings.Split(string(lock), ","), country) })
 			if len(both) == 0 {
-				return "", ErrNowhere
+				return "", ErrNoCommonCountry
 			}
-			common = Lock(strings.Join(both, ","))
+			common = RegionLock(strings.Join(both, ","))
 		}
 	}
 	return common, nil
@@ -98,14 +98,14 @@ func Common(locks ...Lock) (common Lock, err error) {
 
 // Rule is what the copies of one object must meet.
 type Rule struct {
-	Class Class
-	Lock  Lock
+	Class StorageClass
+	Lock  RegionLock
 }
 
-// Quorum returns the rule that a write must meet before it is acknowledged.
-func (r Rule) Quorum() Rule {
-	if r.Class.Quorum > 0 {
-		r.Class.Copies = r.Class.Quorum
+// WriteQuorumRule returns the rule that a write must meet before it is acknowledged.
+func (r Rule) WriteQuorumRule() Rule {
+	if r.Class.WriteQuorum > 0 {
+		r.Class.Copies = r.Class.WriteQuorum
 	}
 	return r
 }
@@ -119,13 +119,13 @@ func (r Rule) String() string {
 }
 
 // Allows reports whether the store may hold a copy. This is the only definition of residency.
-func (r Rule) Allows(s Store) bool {
+func (r Rule) Allows(s Location) bool {
 	return r.Lock == "" || s.Country != "" && slices.Contains(strings.Split(string(r.Lock), ","), s.Country)
 }
 
-// Enough reports whether copies in exactly these stores meet the rule. More copies than the class
+// IsSatisfiedBy reports whether copies in exactly these stores meet the rule. More copies than the class
 // asks for do no harm. A copy in a store that the lock forbids breaks the rule.
-func (r Rule) Enough(stores []Store) bool {
+func (r Rule) IsSatisfiedBy(stores []Location) bool {
 	names, regions, sites, countries := map[string]bool{}, map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, s := range stores {
 		if !r.Allows(s) {
@@ -133,19 +133,19 @@ func (r Rule) Enough(stores []Store) bool {
 		}
 		names[s.Name], regions[s.Region], sites[s.site()], countries[s.Country] = true, true, true, true
 	}
-	return len(names) >= max(r.Class.Copies, 1) && len(regions) >= r.Class.Regions && len(sites) >= r.Class.Sites &&
-		(!r.Class.OneCountry || len(countries) == 1 && !countries[""])
+	return len(names) >= max(r.Class.Copies, 1) && len(regions) >= r.Class.MinRegions && len(sites) >= r.Class.MinSites &&
+		(!r.Class.SingleCountry || len(countries) == 1 && !countries[""])
 }
 
 // Choose returns the stores for a new object, as indexes of candidates. The candidates are in order
 // of preference, and the choice has as many of the first ones as possible. ok is false if no choice
 // meets the rule.
-func (r Rule) Choose(candidates []Store) (chosen []int, ok bool) {
-	var stores []Store
+func (r Rule) Choose(candidates []Location) (chosen []int, ok bool) {
+	var stores []Location
 	var extend func(from int) bool
 	extend = func(from int) bool {
 		if len(stores) == max(r.Class.Copies, 1) {
-			return r.Enough(stores)
+			return r.IsSatisfiedBy(stores)
 		}
 		for i := from; i < len(candidates); i++ {
 			if !r.Allows(candidates[i]) {

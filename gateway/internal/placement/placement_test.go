@@ -11,8 +11,8 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-var stores = rapid.Custom(func(t *rapid.T) placement.Store {
-	return placement.Store{
+var stores = rapid.Custom(func(t *rapid.T) placement.Location {
+	return placement.Location{
 		Name:     rapid.StringMatching(`[a-h]`).Draw(t, "name"),
 		Provider: rapid.SampledFrom([]string{"p", "q", "r"}).Draw(t, "provider"),
 		Region:   rapid.SampledFrom([]string{"north", "south", "west"}).Draw(t, "region"),
@@ -21,15 +21,15 @@ var stores = rapid.Custom(func(t *rapid.T) placement.Store {
 })
 
 var rules = rapid.Custom(func(t *rapid.T) placement.Rule {
-	lock, err := placement.ParseLock(rapid.SampledFrom([]string{"", "DE", "ch, de", "US"}).Draw(t, "lock"))
+	lock, err := placement.ParseRegionLock(rapid.SampledFrom([]string{"", "DE", "ch, de", "US"}).Draw(t, "lock"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	return placement.Rule{Class: rapid.SampledFrom(placement.Classes).Draw(t, "class"), Lock: lock}
+	return placement.Rule{Class: rapid.SampledFrom(placement.StorageClasses).Draw(t, "class"), Lock: lock}
 })
 
-func candidates(t *rapid.T) []placement.Store {
-	return rapid.SliceOfNDistinct(stores, 0, 8, func(s placement.Store) string { return s.Name }).Draw(t, "candidates")
+func candidates(t *rapid.T) []placement.Location {
+	return rapid.SliceOfNDistinct(stores, 0, 8, func(s placement.Location) string { return s.Name }).Draw(t, "candidates")
 }
 
 func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
@@ -40,23 +40,23 @@ func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
 			if bits.OnesCount(uint(set)) != rule.Class.Copies {
 				continue
 			}
-			var some []placement.Store
+			var some []placement.Location
 			for i, s := range all {
 				if set>>i&1 == 1 {
 					some = append(some, s)
 				}
 			}
-			possible = possible || rule.Enough(some)
+			possible = possible || rule.IsSatisfiedBy(some)
 		}
 		chosen, ok := rule.Choose(all)
 		if ok != possible {
 			t.Fatalf("a choice exists: %v, found: %v", possible, chosen)
 		}
-		var some []placement.Store
+		var some []placement.Location
 		for _, i := range chosen {
 			some = append(some, all[i])
 		}
-		if ok && !rule.Enough(some) {
+		if ok && !rule.IsSatisfiedBy(some) {
 			t.Fatalf("%v is not enough", some)
 		}
 	})
@@ -65,7 +65,7 @@ func TestChooseFindsAChoiceIfThereIsOne(t *testing.T) {
 func TestNoStoreOutsideTheLockIsChosenOrAccepted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rule, all := rules.Draw(t, "rule"), candidates(t)
-		outside := func(s placement.Store) bool {
+		outside := func(s placement.Location) bool {
 			return rule.Lock != "" && (s.Country == "" || !strings.Contains(string(rule.Lock), s.Country))
 		}
 		chosen, _ := rule.Choose(all)
@@ -74,35 +74,35 @@ func TestNoStoreOutsideTheLockIsChosenOrAccepted(t *testing.T) {
 				t.Fatalf("%v was chosen for %q", all[i], rule.Lock)
 			}
 		}
-		if slices.ContainsFunc(all, outside) && rule.Enough(all) {
+		if slices.ContainsFunc(all, outside) && rule.IsSatisfiedBy(all) {
 			t.Fatalf("%v were accepted for %q", all, rule.Lock)
 		}
 	})
 }
 
 func TestClassesAreSpread(t *testing.T) {
-	at := func(name, provider, region, country string) placement.Store {
-		return placement.Store{Name: name, Provider: provider, Region: region, Country: country}
+	at := func(name, provider, region, country string) placement.Location {
+		return placement.Location{Name: name, Provider: provider, Region: region, Country: country}
 	}
 	a, b, c, d := at("a", "p", "north", "DE"), at("b", "p", "north", "DE"), at("c", "q", "north", "DE"), at("d", "q", "south", "CH")
 	for _, tt := range []struct {
 		class  string
-		stores []placement.Store
+		stores []placement.Location
 		enough bool
 	}{
-		{"STANDARD", []placement.Store{a, b, c}, false}, // one region
-		{"STANDARD", []placement.Store{a, b, d}, true},
-		{"STANDARD", []placement.Store{a, d}, false},
-		{"STANDARD", []placement.Store{a, d, d}, false}, // the same store twice
-		{"ONEZONE_IA", []placement.Store{a, b}, false},  // one site
-		{"ONEZONE_IA", []placement.Store{a, c}, true},
-		{"ONEZONE_IA", []placement.Store{a, d}, false}, // two countries
+		{"STANDARD", []placement.Location{a, b, c}, false}, // one region
+		{"STANDARD", []placement.Location{a, b, d}, true},
+		{"STANDARD", []placement.Location{a, d}, false},
+		{"STANDARD", []placement.Location{a, d, d}, false}, // the same store twice
+		{"ONEZONE_IA", []placement.Location{a, b}, false},  // one site
+		{"ONEZONE_IA", []placement.Location{a, c}, true},
+		{"ONEZONE_IA", []placement.Location{a, d}, false}, // two countries
 	} {
-		class, err := placement.ClassOf(tt.class)
+		class, err := placement.ClassByName(tt.class)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := (placement.Rule{Class: class}).Enough(tt.stores); got != tt.enough {
+		if got := (placement.Rule{Class: class}).IsSatisfiedBy(tt.stores); got != tt.enough {
 			t.Errorf("%s in %v: enough is %v", tt.class, tt.stores, got)
 		}
 	}
@@ -110,11 +110,11 @@ func TestClassesAreSpread(t *testing.T) {
 
 func TestParseLockRefusesWhatIsNoCountry(t *testing.T) {
 	for _, text := range []string{"EU-WEST", "D", "DE,", ",", "D1", "DE;CH"} {
-		if lock, err := placement.ParseLock(text); err == nil {
+		if lock, err := placement.ParseRegionLock(text); err == nil {
 			t.Errorf("%q is the lock %q", text, lock)
 		}
 	}
-	if lock, err := placement.ParseLock("ch,DE, ch"); err != nil || lock != "CH,DE" {
+	if lock, err := placement.ParseRegionLock("ch,DE, ch"); err != nil || lock != "CH,DE" {
 		t.Errorf("%q, %v", lock, err)
 	}
 }
@@ -122,12 +122,12 @@ func TestParseLockRefusesWhatIsNoCountry(t *testing.T) {
 func TestCommonAllowsWhatAllLocksAllow(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		all, store := rapid.SliceOf(rules).Draw(t, "rules"), stores.Draw(t, "store")
-		var locks []placement.Lock
+		var locks []placement.RegionLock
 		want := true
 		for _, rule := range all {
 			locks, want = append(locks, rule.Lock), want && rule.Allows(store)
 		}
-		common, err := placement.Common(locks...)
+		common, err := placement.IntersectLocks(locks...)
 		if got := err == nil && (placement.Rule{Lock: common}).Allows(store); got != want {
 			t.Fatalf("%q together allow %s: %v, %v", locks, store.Country, got, err)
 		}

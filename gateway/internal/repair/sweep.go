@@ -15,17 +15,17 @@ import (
 )
 
 const (
-	// keep is how long unused blobs stay. Reads in flight still find them, and so does a catalogue that
-	// is restored with an older head. It is well above catalog.MaxWrite.
-	keep = day
-	// sweepPatience is the longest time for one store, which could list names without end.
-	sweepPatience = 12 * time.Hour
+	// unusedBlobRetention is how long unused blobs stay. Reads in flight still find them, and so does a catalogue that
+	// is restored with an older head. It is well above catalog.MaxUncommittedCopyAge.
+	unusedBlobRetention = day
+	// sweepTimeout is the longest time for one store, which could list names without end.
+	sweepTimeout = 12 * time.Hour
 )
 
-// Release deletes the blobs that nothing has used for a day.
-func (w *Worker) Release(ctx context.Context, now time.Time) error {
+// DeleteUnusedBlobs deletes the blobs that nothing has used for a day.
+func (w *Worker) DeleteUnusedBlobs(ctx context.Context, now time.Time) error {
 	for {
-		unused, err := w.Catalogue.Release(ctx, now.Add(-keep), 200)
+		unused, err := w.Catalog.RemoveUnusedBlobs(ctx, now.Add(-unusedBlobRetention), 200)
 		if err != nil || len(unused) == 0 {
 			return err
 		}
@@ -33,11 +33,11 @@ func (w *Worker) Release(ctx context.Context, now time.Time) error {
 			return err
 		}
 		var deletions errgroup.Group
-		deletions.SetLimit(repairBatch)
+		deletions.SetLimit(repairBatchSize)
 		for _, b := range unused {
 			deletions.Go(func() error {
 				if ctx.Err() == nil {
-					w.Stores.Delete(blob.Objects, b)
+					w.Blobs.Delete(blob.ObjectsFolder, b)
 				}
 				return ctx.Err()
 			})
@@ -48,14 +48,14 @@ func (w *Worker) Release(ctx context.Context, now time.Time) error {
 	}
 }
 
-// Sweep deletes the copies that crashes, repairs and earlier backups have left in the stores.
-func (w *Worker) Sweep(ctx context.Context, now time.Time) error {
-	ctx, cancel := context.WithTimeout(ctx, sweepPatience)
+// DeleteOrphanedCopies deletes the copies that crashes, repairs and earlier backups have left in the stores.
+func (w *Worker) DeleteOrphanedCopies(ctx context.Context, now time.Time) error {
+	ctx, cancel := context.WithTimeout(ctx, sweepTimeout)
 	defer cancel()
 	var sweeps errgroup.Group
-	for _, m := range w.Stores.Members() {
+	for _, m := range w.Blobs.Backends() {
 		sweeps.Go(func() error {
-			err := errors.Join(w.sweep(ctx, m, blob.Backups, w.Backup.Obsolete()), w.sweep(ctx, m, blob.Objects, now.Add(-keep)))
+			err := errors.Join(w.deleteOrphansInFolder(ctx, m, blob.BackupsFolder, w.Backup.ObsoleteBefore()), w.deleteOrphansInFolder(ctx, m, blob.ObjectsFolder, now.Add(-unusedBlobRetention)))
 			if err != nil {
 				return fmt.Errorf("store %s: %w", m.Name, err)
 			}
@@ -65,22 +65,22 @@ func (w *Worker) Sweep(ctx context.Context, now time.Time) error {
 	return sweeps.Wait()
 }
 
-// sweep deletes the stray copies in one folder of a store that were made before a time.
-func (w *Worker) sweep(ctx context.Context, m blob.Member, folder blob.Folder, before time.Time) error {
-	prefix := w.Stores.Prefix(folder)
+// deleteOrphansInFolder deletes the stray copies in one folder of a store that were made before a time.
+func (w *Worker) deleteOrphansInFolder(ctx context.Context, m blob.Backend, folder blob.Folder, before time.Time) error {
+	prefix := w.Blobs.CopyNamePrefix(folder)
 	// A store that is drained keeps its copies, because an earlier head of the backup names them.
-	for after := prefix; m.Active && w.Stores.Members()[m.Name] == m; {
+	for after := prefix; m.Active && w.Blobs.Backends()[m.Name] == m; {
 		names, err := m.List(ctx, prefix, after)
 		if err != nil || len(names) == 0 {
 			return err
 		}
 		after = slices.Max(names)
-		stray, err := w.findStray(ctx, names, prefix, before)
+		stray, err := w.findOrphans(ctx, names, prefix, before)
 		if err == nil && len(stray) > 0 {
 			err = w.Backup.Save(ctx)
 		}
 		for _, name := range stray {
-			if err == nil && w.Stores.Members()[m.Name] == m {
+			if err == nil && w.Blobs.Backends()[m.Name] == m {
 				err = m.Delete(ctx, name)
 			}
 		}
@@ -91,15 +91,15 @@ func (w *Worker) sweep(ctx context.Context, m blob.Member, folder blob.Folder, b
 	return nil
 }
 
-// findStray returns the names of old copies that the catalogue does not have, in any store.
-func (w *Worker) findStray(ctx context.Context, names []string, prefix string, before time.Time) (stray []string, err error) {
+// findOrphans returns the names of old copies that the catalogue does not have, in any store.
+func (w *Worker) findOrphans(ctx context.Context, names []string, prefix string, before time.Time) (stray []string, err error) {
 	for _, text := range names {
-		name, ok := blob.ParseName(text)
+		name, ok := blob.ParseCopyName(text)
 		if !ok || !strings.HasPrefix(text, prefix) || !name.Tag.Time().Before(before) {
 			continue
 		}
-		b, err := w.Catalogue.Blob(ctx, name.Blob)
-		if err != nil && !errors.Is(err, catalog.ErrNoBlob) {
+		b, err := w.Catalog.Blob(ctx, name.Blob)
+		if err != nil && !errors.Is(err, catalog.ErrBlobChanged) {
 			return nil, err
 		}
 		if !slices.ContainsFunc(b.Copies, func(c catalog.Copy) bool { return c.Tag == name.Tag }) {

@@ -26,28 +26,28 @@ import (
 
 const (
 	day = 24 * time.Hour
-	// repairBatch is the number of blobs that are repaired at once.
-	repairBatch = 8
-	// leastCost is what a small blob counts for in the budget. So the budget also limits requests.
-	leastCost = 256 << 10
+	// repairBatchSize is the number of blobs that are repaired at once.
+	repairBatchSize = 8
+	// minRepairCostBytes is what a small blob counts for in the budget. So the budget also limits requests.
+	minRepairCostBytes = 256 << 10
 )
 
 // Backup is the backup of the catalogue.
 type Backup interface {
 	// Save returns nil once the backup has all earlier changes, and only for the current catalogue.
 	Save(context.Context) error
-	// Obsolete returns the time before which pieces of the backup are not needed.
-	Obsolete() time.Time
+	// ObsoleteBefore returns the time before which pieces of the backup are not needed.
+	ObsoleteBefore() time.Time
 }
 
 // Worker does the background work of one gateway.
 type Worker struct {
-	Catalogue *catalog.Catalogue
-	Stores    *blob.Stores
-	Backup    Backup
-	Budget    int64 // bytes of blobs that are repaired in a second
-	Samples   int   // random blobs whose copies are verified in a day
-	Log       *slog.Logger
+	Catalog            *catalog.Catalog
+	Blobs              *blob.Store
+	Backup             Backup
+	BytesPerSecond     int64 // bytes of blobs that are repaired in a second
+	DailyVerifySamples int   // random blobs whose copies are verified in a day
+	Log                *slog.Logger
 }
 
 // Run works until ctx ends.
@@ -63,24 +63,24 @@ func (w *Worker) Run(ctx context.Context) {
 			}
 		})
 	}
-	budget := rate.NewLimiter(rate.Limit(w.Budget), 2*blob.SegmentSize)
+	budget := rate.NewLimiter(rate.Limit(w.BytesPerSecond), 2*blob.SegmentSize)
 	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx, budget) })
-	repeat("deleting unused blobs", time.Minute, func() error { return w.Release(ctx, time.Now()) })
+	repeat("deleting unused blobs", time.Minute, func() error { return w.DeleteUnusedBlobs(ctx, time.Now()) })
 	repeat("sweeping the stores", time.Hour, func() error {
-		if ok, err := w.Catalogue.Lease(ctx, "sweep", rand.Text(), day); !ok {
+		if ok, err := w.Catalog.AcquireLease(ctx, "sweep", rand.Text(), day); !ok {
 			return err
 		}
-		return w.Sweep(ctx, time.Now())
+		return w.DeleteOrphanedCopies(ctx, time.Now())
 	})
-	if w.Samples > 0 {
-		repeat("choosing a blob to verify", day/time.Duration(w.Samples), func() error { return w.sample(ctx) })
+	if w.DailyVerifySamples > 0 {
+		repeat("choosing a blob to verify", day/time.Duration(w.DailyVerifySamples), func() error { return w.verifyRandomBlob(ctx) })
 	}
 }
 
 // RepairAll repairs blobs until none is due, or until all repairs of a batch have failed.
 func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 	for {
-		due, err := w.Catalogue.Claim(ctx, repairBatch)
+		due, err := w.Catalog.ClaimRepairs(ctx, repairBatchSize)
 		if err != nil || len(due) == 0 {
 			return err
 		}
@@ -103,26 +103,26 @@ func (w *Worker) RepairAll(ctx context.Context, budget *rate.Limiter) error {
 }
 
 func (w *Worker) repair(ctx context.Context, budget *rate.Limiter, b catalog.Blob) error {
-	if err := budget.WaitN(ctx, max(b.Size, leastCost)); err != nil {
+	if err := budget.WaitN(ctx, max(b.Size, minRepairCostBytes)); err != nil {
 		return err
 	}
-	copies, verified, err := w.Stores.Repair(ctx, b)
+	copies, verified, err := w.Blobs.Repair(ctx, b)
 	if err == nil {
-		err = w.Catalogue.Move(ctx, b, copies, verified)
+		err = w.Catalog.ReplaceCopies(ctx, b, copies, verified)
 	}
-	if err != nil && !errors.Is(err, catalog.ErrNoBlob) { // then another worker was faster
-		return fmt.Errorf("blob %x of %s, in %v: %w", b.ID, b.Rule, b.Stores(), err)
+	if err != nil && !errors.Is(err, catalog.ErrBlobChanged) { // then another worker was faster
+		return fmt.Errorf("blob %x of %s, in %v: %w", b.ID, b.Rule, b.BackendNames(), err)
 	}
 	return nil
 }
 
-// sample asks for the repair of a random blob, which verifies all its copies.
-func (w *Worker) sample(ctx context.Context) error {
-	b, err := w.Catalogue.Sample(ctx)
-	if errors.Is(err, catalog.ErrNoBlob) {
+// verifyRandomBlob asks for the repair of a random blob, which verifies all its copies.
+func (w *Worker) verifyRandomBlob(ctx context.Context) error {
+	b, err := w.Catalog.RandomBlob(ctx)
+	if errors.Is(err, catalog.ErrBlobChanged) {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	return w.Catalogue.Suspect(ctx, b)
+	return w.Catalog.MarkForRepair(ctx, b)
 }

@@ -17,46 +17,46 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
 )
 
-var check = testkit.Check
+var check = testkit.NoError
 
-type backup struct {
+type fakeBackup struct {
 	err      error
 	obsolete time.Time
 }
 
-func (b backup) Save(context.Context) error { return b.err }
-func (b backup) Obsolete() time.Time        { return b.obsolete }
+func (b fakeBackup) Save(context.Context) error { return b.err }
+func (b fakeBackup) ObsoleteBefore() time.Time  { return b.obsolete }
 
 func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
-	r := testkit.NewRig(t, "de-1", "de-2")
-	store, later := r.Stores["de-1"], time.Now().Add(26*time.Hour)
-	leave := func(stores *blob.Stores, folder blob.Folder) {
-		_, err := stores.Write(t.Context(), blob.Target{Folder: folder, Rule: placement.Rule{Class: placement.Classes[1]}}, bytes.NewReader([]byte{1}), 1)
+	r := testkit.NewStorage(t, "de-1", "de-2")
+	store, later := r.Backends["de-1"], time.Now().Add(26*time.Hour)
+	leave := func(stores *blob.Store, folder blob.Folder) {
+		_, err := stores.Write(t.Context(), blob.WriteTarget{Folder: folder, Rule: placement.Rule{Class: placement.StorageClasses[1]}}, bytes.NewReader([]byte{1}), 1)
 		check(t, err)
 	}
-	r.Put(t, "used", "")
-	other := blob.New(r.Catalogue.Origin()+1, 0, r.Log) // of another catalogue, in the same bucket
-	other.Use(r.Blobs.Members())
-	leave(other, blob.Objects)
-	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.Prefix(blob.Objects), "foreign"), nil, 0o600))
-	needed := store.Files(t, blob.Objects)
-	leave(r.Blobs, blob.Objects)
-	leave(r.Blobs, blob.Backups)
+	r.PutObjectInNewBucket(t, "used", "")
+	other := blob.New(r.Catalog.Origin()+1, 0, r.Log) // of another catalogue, in the same bucket
+	other.SetBackends(r.Blobs.Backends())
+	leave(other, blob.ObjectsFolder)
+	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"), nil, 0o600))
+	needed := store.Files(t, blob.ObjectsFolder)
+	leave(r.Blobs, blob.ObjectsFolder)
+	leave(r.Blobs, blob.BackupsFolder)
 
 	for i, step := range []struct {
-		backup         backup
+		backup         fakeBackup
 		now            time.Time
 		extra, backups int
 	}{
-		{backup{}, time.Now(), 2, 1},                        // all are too young
-		{backup{errors.ErrUnsupported, later}, later, 3, 1}, // the catalogue may not be the current one
-		{backup{}, later, 0, 1},
-		{backup{obsolete: later}, later, 0, 0},
+		{fakeBackup{}, time.Now(), 2, 1},                        // all are too young
+		{fakeBackup{errors.ErrUnsupported, later}, later, 3, 1}, // the catalogue may not be the current one
+		{fakeBackup{}, later, 0, 1},
+		{fakeBackup{obsolete: later}, later, 0, 0},
 	} {
-		r.Delete(t, r.Put(t, "deleted", ""))
-		w := repair.Worker{Catalogue: r.Catalogue, Stores: r.Blobs, Backup: step.backup, Log: r.Log}
-		err := errors.Join(w.Sweep(t.Context(), step.now), w.Release(t.Context(), step.now))
-		extra, backups := len(store.Files(t, blob.Objects))-len(needed), len(store.Files(t, blob.Backups))
+		r.DeleteObjectAndBucket(t, r.PutObjectInNewBucket(t, "deleted", ""))
+		w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, Backup: step.backup, Log: r.Log}
+		err := errors.Join(w.DeleteOrphanedCopies(t.Context(), step.now), w.DeleteUnusedBlobs(t.Context(), step.now))
+		extra, backups := len(store.Files(t, blob.ObjectsFolder))-len(needed), len(store.Files(t, blob.BackupsFolder))
 		if !errors.Is(err, step.backup.err) || extra != step.extra || backups != step.backups {
 			t.Errorf("step %d: %d unneeded copies, %d pieces, %v", i, extra, backups, err)
 		}
@@ -68,19 +68,19 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 }
 
 func TestRepairsKeepToTheirBudget(t *testing.T) {
-	r := testkit.NewRig(t, "de-1", "de-2")
+	r := testkit.NewStorage(t, "de-1", "de-2")
 	for _, name := range []string{"a", "b", "c"} {
-		o, err := r.Catalogue.Object(t.Context(), r.Put(t, name, ""), testkit.Canary, "")
+		o, err := r.Catalog.Object(t.Context(), r.PutObjectInNewBucket(t, name, ""), testkit.Canary, "")
 		check(t, err)
-		b, err := r.Catalogue.Blob(t.Context(), o.Segments[0].Blob)
-		check(t, errors.Join(err, r.Catalogue.Suspect(t.Context(), b)))
+		b, err := r.Catalog.Blob(t.Context(), o.Segments[0].Blob)
+		check(t, errors.Join(err, r.Catalog.MarkForRepair(t.Context(), b)))
 	}
-	check(t, os.RemoveAll(filepath.Join(r.Stores["de-1"].Data, "blobs", "objects")))
+	check(t, os.RemoveAll(filepath.Join(r.Backends["de-1"].Data, "blobs", "objects")))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour) // too short for the budget to grow
 	defer cancel()
-	w := repair.Worker{Catalogue: r.Catalogue, Stores: r.Blobs, Log: r.Log}
+	w := repair.Worker{Catalog: r.Catalog, Blobs: r.Blobs, Log: r.Log}
 	err := w.RepairAll(ctx, rate.NewLimiter(1, 512<<10))
-	if n := len(r.Stores["de-1"].Files(t, blob.Objects)); n != 2 {
+	if n := len(r.Backends["de-1"].Files(t, blob.ObjectsFolder)); n != 2 {
 		t.Errorf("%d repairs with a budget for two, %v", n, err)
 	}
 }

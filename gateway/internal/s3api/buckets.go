@@ -19,9 +19,9 @@ import (
 )
 
 // CreateBucket creates a bucket of the caller's tenant.
-func (o *operations) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ []byte) (err error) {
-	defer o.translate(&err)
-	c, err := o.enterTenant(ctx, "CreateBucket", *in.Bucket)
+func (o *handler) CreateBucket(ctx context.Context, in *s3.CreateBucketInput, _ []byte) (err error) {
+	defer o.translateError(&err)
+	c, err := o.authorizeTenant(ctx, "CreateBucket", *in.Bucket)
 	if err != nil {
 		return err
 	}
@@ -30,38 +30,38 @@ func (o *operations) CreateBucket(ctx context.Context, in *s3.CreateBucketInput,
 		return err
 	}
 	// The transaction checks this again. Checking first avoids an unused key in the Nexus cluster.
-	switch was, err := o.Catalogue.Bucket(o.ctx, b.Name); {
+	switch was, err := o.Catalog.Bucket(o.ctx, b.Name); {
 	case err == nil && was.Tenant == b.Tenant:
 		return s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, b.Name)
 	case err == nil:
 		return catalog.ErrBucketExists
 	case !errors.Is(err, catalog.ErrNoBucket):
 		return err
-	case !o.Stores.CanMeet(b.Rule):
-		return catalog.ErrNoPlace
+	case !o.Blobs.CanSatisfy(b.Rule):
+		return catalog.ErrTooFewBackends
 	}
 	if b.ID, err = o.Secrets.CreateBucketKey(o.ctx, b.Name); err != nil {
 		return err
 	}
-	if err = o.Catalogue.CreateBucket(o.ctx, b); err != nil && !errors.Is(err, catalog.ErrUnknown) {
-		o.deleteKey(b)
+	if err = o.Catalog.CreateBucket(o.ctx, b); err != nil && !errors.Is(err, catalog.ErrOutcomeUnknown) {
+		o.deleteBucketKey(b)
 	}
 	return err
 }
 
-func (c *call) newBucket(in *s3.CreateBucketInput) (b catalog.Bucket, err error) {
+func (c *authorizedRequest) newBucket(in *s3.CreateBucketInput) (b catalog.Bucket, err error) {
 	b = c.bucket.Bucket
 	b.Created, b.Ownership = time.Now(), string(in.ObjectOwnership)
 	if aws.ToBool(in.ObjectLockEnabledForBucket) {
-		b.Versioning, b.Locking = catalog.Enabled, &catalog.Locking{}
+		b.Versioning, b.ObjectLock = catalog.VersioningEnabled, &catalog.ObjectLockConfig{}
 	}
 	if b.Tags, err = backend.ParseCreateBucketTags(in.CreateBucketConfiguration.Tags); err != nil {
 		return b, err
 	}
-	if b.Rule, err = ruleOfTags(c.caller.Rule, b.Tags); err != nil {
+	if b.Rule, err = applyPlacementTags(c.caller.PlacementRule, b.Tags); err != nil {
 		return b, err
 	}
-	if b.Rule.Lock != c.caller.Rule.Lock && !c.canNarrowTo(b.Rule.Lock) {
+	if b.Rule.Lock != c.caller.PlacementRule.Lock && !c.canUseRegionLock(b.Rule.Lock) {
 		return b, badRequest("InvalidTag", "Each country of region_lock must have a store, and be one that the caller may use.")
 	}
 	if b.Rule.Lock != "" { // so that the owner can see it
@@ -69,28 +69,28 @@ func (c *call) newBucket(in *s3.CreateBucketInput) (b catalog.Bucket, err error)
 		maps.Copy(tags, b.Tags)
 		b.Tags = tags
 	}
-	return b, c.checkHeaders()
+	return b, c.rejectUnsupportedHeaders()
 }
 
-// ruleOfTags applies the tags region_lock and storage_class to a rule. A tag cannot have a comma, so
+// applyPlacementTags applies the tags region_lock and storage_class to a rule. A tag cannot have a comma, so
 // "+" separates the countries.
-func ruleOfTags(rule placement.Rule, tags map[string]string) (_ placement.Rule, err error) {
+func applyPlacementTags(rule placement.Rule, tags map[string]string) (_ placement.Rule, err error) {
 	if countries, ok := tags["region_lock"]; ok {
-		if rule.Lock, err = placement.ParseLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
+		if rule.Lock, err = placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ",")); err != nil {
 			return rule, badRequest("InvalidTag", "The tag region_lock takes codes of countries, such as DE+CH.")
 		}
 	}
 	if class, ok := tags["storage_class"]; ok {
-		rule.Class, err = placement.ClassOf(class)
+		rule.Class, err = placement.ClassByName(class)
 	}
 	return rule, err
 }
 
-// canNarrowTo reports whether each country of a lock has a store that the caller may use.
-func (c *call) canNarrowTo(lock placement.Lock) bool {
+// canUseRegionLock reports whether each country of a lock has a store that the caller may use.
+func (c *authorizedRequest) canUseRegionLock(lock placement.RegionLock) bool {
 	usable := map[string]bool{}
-	for _, m := range c.Stores.Members() {
-		usable[m.Country] = c.caller.Rule.Allows(m.Store.Store)
+	for _, m := range c.Blobs.Backends() {
+		usable[m.Country] = c.caller.PlacementRule.Allows(m.Client.Location)
 	}
 	for country := range strings.SplitSeq(string(lock), ",") {
 		if !usable[country] {
@@ -100,11 +100,11 @@ func (c *call) canNarrowTo(lock placement.Lock) bool {
 	return true
 }
 
-// deleteKey deletes the key of a bucket that does not exist, once a restore would not bring it back.
-func (o *operations) deleteKey(b catalog.Bucket) {
+// deleteBucketKey deletes the key of a bucket that does not exist, once a restore would not bring it back.
+func (o *handler) deleteBucketKey(b catalog.Bucket) {
 	ctx, cancel := context.WithTimeout(o.ctx, 10*time.Second)
 	defer cancel()
-	err := o.SaveCatalogue(ctx)
+	err := o.FlushCatalogBackup(ctx)
 	if err == nil {
 		err = o.Secrets.DeleteBucketKey(ctx, b.Name, b.ID)
 	}
@@ -114,13 +114,13 @@ func (o *operations) deleteKey(b catalog.Bucket) {
 }
 
 // ListBuckets returns the buckets of the caller's tenant.
-func (o *operations) ListBuckets(ctx context.Context, in s3response.ListBucketsInput) (r s3response.ListAllMyBucketsResult, err error) {
-	defer o.translate(&err)
-	c, err := o.enterTenant(ctx, "ListAllMyBuckets", "")
+func (o *handler) ListBuckets(ctx context.Context, in s3response.ListBucketsInput) (r s3response.ListAllMyBucketsResult, err error) {
+	defer o.translateError(&err)
+	c, err := o.authorizeTenant(ctx, "ListAllMyBuckets", "")
 	if err != nil {
 		return r, err
 	}
-	buckets, err := o.Catalogue.Buckets(o.ctx, c.caller.Tenant)
+	buckets, err := o.Catalog.ListBuckets(o.ctx, c.caller.Tenant)
 	r.Owner, r.Prefix = s3response.CanonicalUser(c.owner()), in.Prefix
 	for _, b := range buckets {
 		if !strings.HasPrefix(b.Name, in.Prefix) || b.Name <= in.ContinuationToken {
@@ -135,32 +135,32 @@ func (o *operations) ListBuckets(ctx context.Context, in s3response.ListBucketsI
 	return r, err
 }
 
-func (c *call) owner() s3response.Owner {
+func (c *authorizedRequest) owner() s3response.Owner {
 	return s3response.Owner{ID: c.bucket.Tenant, DisplayName: c.bucket.Tenant}
 }
 
 // HeadBucket reports whether a bucket exists. The library also calls it for the bucket's location.
-func (o *operations) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (_ *s3.HeadBucketOutput, err error) {
-	defer o.translate(&err)
+func (o *handler) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (_ *s3.HeadBucketOutput, err error) {
+	defer o.translateError(&err)
 	action := authz.Action("ListBucket")
-	if isAskedFor(ctx, "location") {
+	if isSubresourceGet(ctx, "location") {
 		action = "GetBucketLocation"
 	}
-	_, err = o.enter(ctx, action, *in.Bucket)
+	_, err = o.authorizeBucket(ctx, action, *in.Bucket)
 	return &s3.HeadBucketOutput{}, err
 }
 
 // DeleteBucket deletes an empty bucket, and its key.
-func (o *operations) DeleteBucket(ctx context.Context, name string) (err error) {
-	defer o.translate(&err)
-	c, err := o.enter(ctx, "DeleteBucket", name)
+func (o *handler) DeleteBucket(ctx context.Context, name string) (err error) {
+	defer o.translateError(&err)
+	c, err := o.authorizeBucket(ctx, "DeleteBucket", name)
 	if err != nil {
 		return err
 	}
-	switch err = o.Catalogue.DeleteBucket(o.ctx, c.bucket.ID); {
+	switch err = o.Catalog.DeleteBucket(o.ctx, c.bucket.ID); {
 	case err == nil:
-		o.deleteKey(c.bucket.Bucket)
-	case errors.Is(err, catalog.ErrNotEmpty) && c.bucket.Versioning != "":
+		o.deleteBucketKey(c.bucket.Bucket)
+	case errors.Is(err, catalog.ErrBucketNotEmpty) && c.bucket.Versioning != "":
 		return s3err.GetBucketErr(s3err.ErrVersionedBucketNotEmpty, name)
 	}
 	return err

@@ -12,19 +12,19 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
 )
 
-// algorithms are S3's checksums. The library's inputs and outputs have one field for each, such as
+// checksumAlgorithms are S3's checksums. The library's inputs and outputs have one field for each, such as
 // ChecksumCRC32. Reflection finds these fields, so that this list is the only one.
-var algorithms = []string{"CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256", "SHA512", "MD5", "XXHASH64", "XXHASH3", "XXHASH128"}
+var checksumAlgorithms = []string{"CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256", "SHA512", "MD5", "XXHASH64", "XXHASH3", "XXHASH128"}
 
 const (
-	defaultAlgorithm = "CRC64NVME" // as in S3
-	fullObject       = "FULL_OBJECT"
-	composite        = "COMPOSITE"
+	defaultChecksumAlgorithm = "CRC64NVME" // as in S3
+	checksumTypeFullObject   = "FULL_OBJECT"
+	checksumTypeComposite    = "COMPOSITE"
 )
 
 // checksumsOf returns the checksums in an input, given by its pointer.
 func checksumsOf(in any) (list []catalog.Checksum) {
-	for _, algorithm := range algorithms {
+	for _, algorithm := range checksumAlgorithms {
 		if value := reflect.ValueOf(in).Elem().FieldByName("Checksum" + algorithm).Interface().(*string); value != nil && *value != "" {
 			list = append(list, catalog.Checksum{Algorithm: algorithm, Value: *value})
 		}
@@ -32,9 +32,9 @@ func checksumsOf(in any) (list []catalog.Checksum) {
 	return list
 }
 
-// announced returns the checksum that a request names. It has no value if that comes in a trailer,
+// requestedChecksum returns the checksum that a request names. It has no value if that comes in a trailer,
 // which the library checks.
-func announced(in any, algorithm types.ChecksumAlgorithm) catalog.Checksum {
+func requestedChecksum(in any, algorithm types.ChecksumAlgorithm) catalog.Checksum {
 	if list := checksumsOf(in); len(list) > 0 {
 		return list[0] // the library refuses several
 	}
@@ -53,14 +53,14 @@ func setChecksum(out any, sum catalog.Checksum) {
 	}
 }
 
-// hashing returns a reader that computes a checksum. If want has a value, another one is an error.
-func hashing(body io.Reader, want catalog.Checksum) (*utils.HashReader, error) {
+// newChecksumReader returns a reader that computes a checksum. If want has a value, another one is an error.
+func newChecksumReader(body io.Reader, want catalog.Checksum) (*utils.HashReader, error) {
 	return utils.NewHashReader(body, want.Value, utils.HashType(strings.ToLower(want.Algorithm)))
 }
 
-// combine returns the checksum of an object from those of its parts.
-func combine(kind catalog.Checksum, parts []catalog.Part) (value string, err error) {
-	if kind.Type == fullObject {
+// combinePartChecksums returns the checksum of an object from those of its parts.
+func combinePartChecksums(kind catalog.Checksum, parts []catalog.Part) (value string, err error) {
+	if kind.Type == checksumTypeFullObject {
 		value = parts[0].Checksum
 		for _, p := range parts[1:] {
 			if value, err = utils.AddCRCChecksum(types.ChecksumAlgorithm(kind.Algorithm), value, p.Checksum, p.Size); err != nil {

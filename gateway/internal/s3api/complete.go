@@ -19,39 +19,39 @@ import (
 )
 
 // CompleteMultipartUpload makes an object of the parts, in one transaction.
-func (o *operations) CompleteMultipartUpload(ctx context.Context, in *s3.CompleteMultipartUploadInput) (r s3response.CompleteMultipartUploadResult, version string, err error) {
-	defer o.translate(&err)
-	c, u, err := o.enterUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
+func (o *handler) CompleteMultipartUpload(ctx context.Context, in *s3.CompleteMultipartUploadInput) (r s3response.CompleteMultipartUploadResult, version string, err error) {
+	defer o.translateError(&err)
+	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
 	var object catalog.Object
 	if err == nil {
-		object, err = o.Catalogue.Complete(o.ctx, c.bucket.ID, u, func(parts []catalog.Part) (catalog.Object, error) {
-			return assemble(in, u, parts)
-		}, c.condition())
+		object, err = o.Catalog.CompleteUpload(o.ctx, c.bucket.ID, u, func(parts []catalog.Part) (catalog.Object, error) {
+			return assembleObject(in, u, parts)
+		}, c.writePrecondition())
 	}
 	if errors.Is(err, catalog.ErrNoUpload) {
-		object, err = c.completed(in)
+		object, err = c.findCompletedUpload(in)
 	}
 	if err != nil {
 		return r, "", err
 	}
-	r = s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quoted(object.ETag),
+	r = s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quoteETag(object.ETag),
 		ChecksumType: new(types.ChecksumType(object.Meta.Checksum.Type))}
 	setChecksum(&r, object.Meta.Checksum)
-	return r, c.versionOf(object), nil
+	return r, c.responseVersionID(object), nil
 }
 
-// completed returns the object that an earlier attempt of the same request has made.
-func (c *call) completed(in *s3.CompleteMultipartUploadInput) (catalog.Object, error) {
+// findCompletedUpload returns the object that an earlier attempt of the same request has made.
+func (c *authorizedRequest) findCompletedUpload(in *s3.CompleteMultipartUploadInput) (catalog.Object, error) {
 	etag, _ := backend.ComputeMultipartETagFromPartETags(in.MultipartUpload.Parts) // no upload has made an empty one
-	o, err := c.Catalogue.Object(c.ctx, c.bucket.ID, c.key, "")
-	if errors.Is(err, catalog.ErrNoObject) || err == nil && (o.Meta.Upload != *in.UploadId || *quoted(o.ETag) != etag) {
+	o, err := c.Catalog.Object(c.ctx, c.bucket.ID, c.key, "")
+	if errors.Is(err, catalog.ErrNoObject) || err == nil && (o.Meta.UploadID != *in.UploadId || *quoteETag(o.ETag) != etag) {
 		err = catalog.ErrNoUpload
 	}
 	return o, err
 }
 
-// assemble makes an object of the parts that a request names.
-func assemble(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []catalog.Part) (o catalog.Object, err error) {
+// assembleObject makes an object of the parts that a request names.
+func assembleObject(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []catalog.Part) (o catalog.Object, err error) {
 	etag, err := backend.ComputeMultipartETagFromPartETags(in.MultipartUpload.Parts) // also refuses missing fields
 	if err != nil {
 		return o, err
@@ -63,8 +63,8 @@ func assemble(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []
 	if err != nil {
 		return o, err
 	}
-	o = catalog.Object{Key: u.Key, ETag: unquoted(etag), Meta: u.Meta}
-	o.Meta.Upload, o.Meta.Parts = u.ID, len(parts)
+	o = catalog.Object{Key: u.Key, ETag: unquoteETag(etag), Meta: u.Meta}
+	o.Meta.UploadID, o.Meta.PartCount = u.ID, len(parts)
 	for i, p := range parts {
 		o.Size += p.Size
 		for _, s := range p.Segments {
@@ -75,13 +75,13 @@ func assemble(in *s3.CompleteMultipartUploadInput, u catalog.Upload, uploaded []
 	if in.MpuObjectSize != nil && *in.MpuObjectSize != o.Size {
 		return o, s3err.GetIncorrectMpObjectSizeErr(o.Size, *in.MpuObjectSize)
 	}
-	sum := cmp.Or(u.Meta.Checksum, catalog.Checksum{Algorithm: defaultAlgorithm, Type: fullObject})
-	if sum.Value, err = combine(sum, parts); err != nil {
+	sum := cmp.Or(u.Meta.Checksum, catalog.Checksum{Algorithm: defaultChecksumAlgorithm, Type: checksumTypeFullObject})
+	if sum.Value, err = combinePartChecksums(sum, parts); err != nil {
 		return o, err
 	}
 	// As in S3, the request's checksum counts only if the upload named an algorithm.
 	withoutCount, _, _ := strings.Cut(sum.Value, "-")
-	if sent := announced(in, ""); u.Meta.Checksum.Algorithm != "" && !slices.Contains([]string{"", sum.Value, withoutCount}, sent.Value) {
+	if sent := requestedChecksum(in, ""); u.Meta.Checksum.Algorithm != "" && !slices.Contains([]string{"", sum.Value, withoutCount}, sent.Value) {
 		return o, s3err.GetChecksumBadDigestErr(types.ChecksumAlgorithm(sent.Algorithm))
 	}
 	o.Meta.Checksum = sum
@@ -98,12 +98,12 @@ func chooseParts(named []types.CompletedPart, u catalog.Upload, uploaded []catal
 			return nil, s3err.GetInvalidArgumentErr(s3err.InvalidArgCompleteMpPartNumber, fmt.Sprint(number))
 		case i > 0 && number <= *named[i-1].PartNumber:
 			return nil, s3err.GetAPIError(s3err.ErrInvalidPartOrder)
-		case !found || uploaded[at].ETag != unquoted(*want.ETag):
+		case !found || uploaded[at].ETag != unquoteETag(*want.ETag):
 			return nil, s3err.GetInvalidPartErr(u.ID, number, *want.ETag)
 		case i < len(named)-1 && uploaded[at].Size < backend.MinPartSize:
 			return nil, s3err.GetEntityTooSmallErr(uploaded[at].Size, backend.MinPartSize)
 		}
-		if err := checkPart(checksumsOf(&want), u, uploaded[at]); err != nil {
+		if err := checkPartChecksum(checksumsOf(&want), u, uploaded[at]); err != nil {
 			return nil, err
 		}
 		parts = append(parts, uploaded[at])
@@ -111,10 +111,10 @@ func chooseParts(named []types.CompletedPart, u catalog.Upload, uploaded []catal
 	return parts, nil
 }
 
-// checkPart compares the checksums that a request names for a part with the one that the part has.
-func checkPart(sent []catalog.Checksum, u catalog.Upload, p catalog.Part) error {
+// checkPartChecksum compares the checksums that a request names for a part with the one that the part has.
+func checkPartChecksum(sent []catalog.Checksum, u catalog.Upload, p catalog.Part) error {
 	switch has := checksumOfPart(u, p); {
-	case len(sent) == 0 && u.Meta.Checksum.Type == composite:
+	case len(sent) == 0 && u.Meta.Checksum.Type == checksumTypeComposite:
 		return badRequest("InvalidRequest", fmt.Sprintf("Part %d needs its %s checksum, because the upload began with that algorithm.", p.Number, has.Algorithm))
 	case len(sent) == 0:
 		return nil

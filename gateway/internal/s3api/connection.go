@@ -14,85 +14,85 @@ import (
 )
 
 // A client's connection has three layers. At the bottom, connection limits bytes and time. The gate
-// decides which connections stay. At the top, tlsConnection encrypts.
+// decides which connections stay. At the top, lingeringTLSConn encrypts.
 
-// listener accepts connections with limits.
-type listener struct{ net.Listener }
+// limitedListener accepts connections with limits.
+type limitedListener struct{ net.Listener }
 
-func (l listener) Accept() (net.Conn, error) {
+func (l limitedListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &connection{c, math.MaxInt64}, nil
+	return &limitedConn{c, math.MaxInt64}, nil
 }
 
-// connection fails when the client sends more than its allowance, or takes no bytes for a while.
-type connection struct {
+// limitedConn fails when the client sends more than its allowance, or takes no bytes for a while.
+type limitedConn struct {
 	net.Conn
-	allowance int64 // bytes that may still be read; owned by the goroutine that serves the connection
+	readBudget int64 // bytes that may still be read; owned by the goroutine that serves the connection
 }
 
-func (c *connection) Read(p []byte) (int, error) {
-	if c.allowance <= 0 {
+func (c *limitedConn) Read(p []byte) (int, error) {
+	if c.readBudget <= 0 {
 		return 0, errors.New("the body has too many bytes that are not content")
 	}
 	n, err := c.Conn.Read(p)
-	c.allowance -= int64(n)
+	c.readBudget -= int64(n)
 	return n, err
 }
 
-func (c *connection) Write(p []byte) (int, error) {
-	_ = c.SetWriteDeadline(time.Now().Add(4 * clientPatience)) // if it fails, so does the write
+func (c *limitedConn) Write(p []byte) (int, error) {
+	_ = c.SetWriteDeadline(time.Now().Add(4 * clientIdleTimeout)) // if it fails, so does the write
 	return c.Conn.Write(p)
 }
 
 // tlsListener adds TLS to the connections of a gate.
 type tlsListener struct {
-	*connlimit.Gate
-	config  *tls.Config
-	serving context.Context // ends when the gateway begins to stop
+	*connlimit.Listener
+	config *tls.Config
+	ctx    context.Context // ends when the gateway begins to stop
 }
 
 func (l tlsListener) Accept() (net.Conn, error) {
-	c, err := l.Gate.Accept()
+	c, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &tlsConnection{Conn: tls.Server(c, l.config), serving: l.serving}, nil
+	return &lingeringTLSConn{Conn: tls.Server(c, l.config), ctx: l.ctx}, nil
 }
 
-// tlsConnection is what the HTTP server uses. Its last answer reaches a client that still sends.
-type tlsConnection struct {
+// lingeringTLSConn is what the HTTP server uses. Its last answer reaches a client that still sends.
+type lingeringTLSConn struct {
 	*tls.Conn
-	serving   context.Context
-	answering atomic.Bool // an answer was written, and the connection is not idle yet
+	ctx             context.Context
+	responseWritten atomic.Bool // an answer was written, and the connection is not idle yet
 }
 
-func (c *tlsConnection) Write(p []byte) (int, error) {
+func (c *lingeringTLSConn) Write(p []byte) (int, error) {
 	n, err := c.Conn.Write(p)
-	c.answering.Store(err == nil)
+	c.responseWritten.Store(err == nil)
 	return n, err
 }
 
 // Close ends the connection. After an answer it closes in stages, unless the gateway stops. The
 // HTTP server then closes connections one after the other, and none may hold it up.
-func (c *tlsConnection) Close() error {
-	if c.answering.Swap(false) && c.serving.Err() == nil {
-		c.linger()
+func (c *lingeringTLSConn) Close() error {
+	if c.responseWritten.Swap(false) && c.ctx.Err() == nil {
+		c.drainBeforeClose()
 	}
 	return c.Conn.Close()
 }
 
-// linger ends the gateway's direction, and discards what arrives until the client closes its own.
+// drainBeforeClose ends the gateway's direction, and discards what arrives until the client closes its own.
 // Unread bytes would make the kernel reset the connection, and the client would see "broken pipe"
 // instead of the answer (RFC 9112, section 9.6).
 //
-// It waits for clientPatience at most. The connection keeps its place in the gate meanwhile, and
+// It waits for clientIdleTimeout at most. The connection keeps its place in the gate meanwhile, and
 // the gate can drop it for a new one.
-func (c *tlsConnection) linger() {
-	socket := connlimit.Accepted(c).(*connection).Conn.(*net.TCPConn)
-	deadline := time.Now().Add(clientPatience)
+func (c *lingeringTLSConn) drainBeforeClose() {
+	socket := connlimit.UnderlyingConn(c).(*limitedConn).Conn.(*net.TCPConn)
+	deadline := time.Now().Add(clientIdleTimeout)
 	if c.CloseWrite() == nil && socket.CloseWrite() == nil && socket.SetReadDeadline(deadline) == nil {
 		_, _ = io.Copy(io.Discard, socket) // the connection ends either way
 	}

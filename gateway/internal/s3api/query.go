@@ -10,13 +10,13 @@ import (
 // The library ignores parameters that it does not know. So it would take "DELETE /b/k?annotation" for
 // the deletion of the object, and a presigned copy for the upload of no bytes.
 
-const bucketSettings = "cors ownershipControls policy tagging website "
+const bucketSubresources = "cors ownershipControls policy tagging website "
 
-// parameters are those that the library understands, by method and target.
-var parameters = map[string][]string{
-	"PUT bucket":    strings.Fields(bucketSettings + "acl object-lock versioning"),
-	"DELETE bucket": strings.Fields(bucketSettings),
-	"GET bucket": strings.Fields(bucketSettings + "acl object-lock versioning location policyStatus uploads versions " +
+// knownQueryParams are those that the library understands, by method and target.
+var knownQueryParams = map[string][]string{
+	"PUT bucket":    strings.Fields(bucketSubresources + "acl object-lock versioning"),
+	"DELETE bucket": strings.Fields(bucketSubresources),
+	"GET bucket": strings.Fields(bucketSubresources + "acl object-lock versioning location policyStatus uploads versions " +
 		"continuation-token delimiter encoding-type fetch-owner key-marker marker max-buckets max-keys max-uploads prefix " +
 		"start-after upload-id-marker version-id-marker"),
 	"PUT object":    strings.Fields("acl legal-hold partNumber retention tagging uploadId versionId"),
@@ -24,16 +24,16 @@ var parameters = map[string][]string{
 	"GET object":    strings.Fields("acl attributes legal-hold max-parts part-number-marker partNumber retention tagging uploadId uploads versionId versions"),
 }
 
-// everywhere are the parameters of signatures, and those that SDKs add by themselves, in lower case.
-var everywhere = strings.Fields("x-amz-algorithm x-amz-credential x-amz-date x-amz-expires x-amz-security-token x-amz-signature " +
+// commonQueryParams are the parameters of signatures, and those that SDKs add by themselves, in lower case.
+var commonQueryParams = strings.Fields("x-amz-algorithm x-amz-credential x-amz-date x-amz-expires x-amz-security-token x-amz-signature " +
 	"x-amz-signedheaders x-amz-content-sha256 x-amz-checksum-mode x-amz-sdk-checksum-algorithm x-amz-user-agent awsaccesskeyid expires signature")
 
-// unknownParameter returns the name of a parameter that must not be ignored, or "" if there is none.
-func unknownParameter(r *fasthttp.RequestCtx, target string) string {
-	known, hasDefault := parameters[string(r.Method())+" "+target]
+// unknownQueryParam returns the name of a parameter that must not be ignored, or "" if there is none.
+func unknownQueryParam(r *fasthttp.RequestCtx, target string) string {
+	known, hasDefault := knownQueryParams[string(r.Method())+" "+target]
 	for key, value := range r.QueryArgs().All() {
 		switch name, lower := string(key), strings.ToLower(string(key)); {
-		case slices.Contains(known, name) || slices.Contains(everywhere, lower) || r.IsOptions():
+		case slices.Contains(known, name) || slices.Contains(commonQueryParams, lower) || r.IsOptions():
 		case lower == "x-amz-checksum-crc32" && string(value) == "AAAAAA==": // SDKs presign an upload as if it were empty
 		case strings.HasPrefix(lower, "x-amz-"):
 			return name

@@ -18,38 +18,38 @@ import (
 )
 
 // CreateMultipartUpload begins an upload.
-func (o *operations) CreateMultipartUpload(ctx context.Context, in s3response.CreateMultipartUploadInput) (r s3response.InitiateMultipartUploadResult, err error) {
-	defer o.translate(&err)
-	c, err := o.enterObject(ctx, "PutObject", *in.Bucket, *in.Key, "")
+func (o *handler) CreateMultipartUpload(ctx context.Context, in s3response.CreateMultipartUploadInput) (r s3response.InitiateMultipartUploadResult, err error) {
+	defer o.translateError(&err)
+	c, err := o.authorizeObject(ctx, "PutObject", *in.Bucket, *in.Key, "")
 	if err != nil {
 		return r, err
 	}
-	meta, err := c.newMeta(in.Metadata, in.Tagging)
+	meta, err := c.parseObjectMeta(in.Metadata, in.Tagging)
 	if err != nil {
 		return r, err
 	}
 	meta.Checksum = catalog.Checksum{Algorithm: string(in.ChecksumAlgorithm), Type: string(in.ChecksumType)}
 	r.Bucket, r.Key = *in.Bucket, *in.Key
-	r.UploadId, err = o.Catalogue.CreateUpload(o.ctx, c.bucket.ID, c.key, meta)
+	r.UploadId, err = o.Catalog.CreateUpload(o.ctx, c.bucket.ID, c.key, meta)
 	return r, err
 }
 
-// enterUpload is enterObject for an operation on an upload.
-func (o *operations) enterUpload(ctx context.Context, action authz.Action, name, key, id string) (c *call, u catalog.Upload, err error) {
-	if c, err = o.enterObject(ctx, action, name, key, ""); err != nil {
+// authorizeUpload is authorizeObject for an operation on an upload.
+func (o *handler) authorizeUpload(ctx context.Context, action authz.Action, name, key, id string) (c *authorizedRequest, u catalog.Upload, err error) {
+	if c, err = o.authorizeObject(ctx, action, name, key, ""); err != nil {
 		return nil, u, err
 	}
-	if err := c.checkHeaders(); err != nil {
+	if err := c.rejectUnsupportedHeaders(); err != nil {
 		return nil, u, err
 	}
-	u, err = o.Catalogue.Upload(o.ctx, c.bucket.ID, key, id)
+	u, err = o.Catalog.Upload(o.ctx, c.bucket.ID, key, id)
 	return c, u, err
 }
 
 // commitPart makes a body a part of an upload.
-func (c *call) commitPart(u catalog.Upload, number int32, s stored) (catalog.Part, error) {
+func (c *authorizedRequest) commitPart(u catalog.Upload, number int32, s uncommittedBody) (catalog.Part, error) {
 	p := catalog.Part{Number: int(number), Size: s.size, ETag: s.etag, Checksum: s.checksum.Value, Modified: time.Now(), Segments: s.Segments}
-	return p, c.settle(s, c.Catalogue.PutPart(c.ctx, c.bucket.ID, u, p, s.Blobs))
+	return p, c.discardIfFailed(s, c.Catalog.PutPart(c.ctx, c.bucket.ID, u, p, s.Blobs))
 }
 
 // checksumOfPart returns what answers show of a part's checksum: nothing, unless the upload named one.
@@ -58,35 +58,35 @@ func checksumOfPart(u catalog.Upload, p catalog.Part) catalog.Checksum {
 }
 
 // UploadPart stores a part.
-func (o *operations) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ *s3.UploadPartOutput, err error) {
-	defer o.translate(&err)
-	c, u, err := o.enterUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
+func (o *handler) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ *s3.UploadPartOutput, err error) {
+	defer o.translateError(&err)
+	c, u, err := o.authorizeUpload(ctx, "PutObject", *in.Bucket, *in.Key, *in.UploadId)
 	if err != nil {
 		return nil, err
 	}
-	sent, kept := announced(in, in.ChecksumAlgorithm), u.Meta.Checksum
-	body, size, err := c.content(in.Body, *in.ContentLength)
+	sent, kept := requestedChecksum(in, in.ChecksumAlgorithm), u.Meta.Checksum
+	body, size, err := c.uploadBody(in.Body, *in.ContentLength)
 	if err != nil {
 		return nil, err
 	}
 	var own *utils.HashReader // for a checksum that only this part has
 	switch {
-	case sent.Algorithm == kept.Algorithm || sent.Algorithm == "" && kept.Type != composite:
+	case sent.Algorithm == kept.Algorithm || sent.Algorithm == "" && kept.Type != checksumTypeComposite:
 		kept.Value = sent.Value
 	case kept.Algorithm != "":
 		return nil, s3err.GetChecksumTypeMismatchErr(types.ChecksumAlgorithm(kept.Algorithm), types.ChecksumAlgorithm(cmp.Or(sent.Algorithm, "null")))
 	default:
-		if own, err = hashing(body, sent); err != nil {
+		if own, err = newChecksumReader(body, sent); err != nil {
 			return nil, err
 		}
 		body = own
 	}
-	s, err := c.store(body, size, u.Meta.Class, kept)
+	s, err := c.storeBody(body, size, u.Meta.StorageClass, kept)
 	if err != nil {
 		return nil, err
 	}
 	part, err := c.commitPart(u, *in.PartNumber, s)
-	out := &s3.UploadPartOutput{ETag: quoted(part.ETag)}
+	out := &s3.UploadPartOutput{ETag: quoteETag(part.ETag)}
 	if setChecksum(out, checksumOfPart(u, part)); own != nil {
 		setChecksum(out, catalog.Checksum{Algorithm: sent.Algorithm, Value: own.Sum()})
 	}
@@ -94,33 +94,33 @@ func (o *operations) UploadPart(ctx context.Context, in *s3.UploadPartInput) (_ 
 }
 
 // AbortMultipartUpload ends an upload without an object.
-func (o *operations) AbortMultipartUpload(ctx context.Context, in *s3.AbortMultipartUploadInput) (err error) {
-	defer o.translate(&err)
-	c, u, err := o.enterUpload(ctx, "AbortMultipartUpload", *in.Bucket, *in.Key, *in.UploadId)
+func (o *handler) AbortMultipartUpload(ctx context.Context, in *s3.AbortMultipartUploadInput) (err error) {
+	defer o.translateError(&err)
+	c, u, err := o.authorizeUpload(ctx, "AbortMultipartUpload", *in.Bucket, *in.Key, *in.UploadId)
 	if err != nil {
 		return err
 	}
 	if in.IfMatchInitiatedTime != nil && in.IfMatchInitiatedTime.Unix() != u.Created.Unix() {
 		return s3err.GetAPIError(s3err.ErrPreconditionFailed)
 	}
-	return o.Catalogue.Abort(o.ctx, c.bucket.ID, u)
+	return o.Catalog.AbortUpload(o.ctx, c.bucket.ID, u)
 }
 
 // ListParts lists the parts of an upload by page.
-func (o *operations) ListParts(ctx context.Context, in *s3.ListPartsInput) (r s3response.ListPartsResult, err error) {
-	defer o.translate(&err)
-	c, u, err := o.enterUpload(ctx, "ListMultipartUploadParts", *in.Bucket, *in.Key, *in.UploadId)
+func (o *handler) ListParts(ctx context.Context, in *s3.ListPartsInput) (r s3response.ListPartsResult, err error) {
+	defer o.translateError(&err)
+	c, u, err := o.authorizeUpload(ctx, "ListMultipartUploadParts", *in.Bucket, *in.Key, *in.UploadId)
 	if err != nil {
 		return r, err
 	}
 	after, _ := strconv.Atoi(aws.ToString(in.PartNumberMarker)) // the library has checked it
 	limit, kind := int(*in.MaxParts), u.Meta.Checksum
-	parts, err := o.Catalogue.Parts(o.ctx, u, after, limit+1)
+	parts, err := o.Catalog.ListParts(o.ctx, u, after, limit+1)
 	r = s3response.ListPartsResult{Bucket: *in.Bucket, Key: u.Key, UploadID: u.ID, Owner: c.owner(), Initiator: s3response.Initiator(c.owner()),
-		PartNumberMarker: after, MaxParts: limit, IsTruncated: len(parts) > limit, StorageClass: types.StorageClass(u.Meta.Class),
+		PartNumberMarker: after, MaxParts: limit, IsTruncated: len(parts) > limit, StorageClass: types.StorageClass(u.Meta.StorageClass),
 		ChecksumAlgorithm: types.ChecksumAlgorithm(cmp.Or(kind.Algorithm, "null")), ChecksumType: types.ChecksumType(cmp.Or(kind.Type, "null"))}
 	for _, p := range parts[:min(len(parts), limit)] {
-		one := s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quoted(p.ETag), LastModified: p.Modified}
+		one := s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quoteETag(p.ETag), LastModified: p.Modified}
 		setChecksum(&one, checksumOfPart(u, p))
 		r.Parts, r.NextPartNumberMarker = append(r.Parts, one), p.Number
 	}

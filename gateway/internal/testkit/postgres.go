@@ -28,8 +28,8 @@ type Postgres struct {
 	server   *exec.Cmd
 }
 
-// unprivileged is the user that runs the server if the test runs as root, which PostgreSQL refuses.
-const unprivileged = 65534
+// nobodyUID is the user that runs the server if the test runs as root, which PostgreSQL refuses.
+const nobodyUID = 65534
 
 // StartPostgres starts a server. If none is installed, it skips the test, except in CI.
 func StartPostgres(t testing.TB) *Postgres {
@@ -44,11 +44,11 @@ func StartPostgres(t testing.TB) *Postgres {
 		t.Skip("NOT TESTED: PostgreSQL is not installed")
 	}
 	dir, err := os.MkdirTemp("", "pg") // short, because the paths of sockets are limited
-	Check(t, err)
+	NoError(t, err)
 	p := &Postgres{t: t, bin: filepath.Dir(found[len(found)-1]), dir: dir, spawner: process.NewSpawner()}
 	t.Cleanup(func() { p.Crash(); p.spawner.Close(); os.RemoveAll(dir) })
 	if os.Getuid() == 0 {
-		Check(t, os.Chown(dir, unprivileged, unprivileged))
+		NoError(t, os.Chown(dir, nobodyUID, nobodyUID))
 	}
 	if out, err := p.command("initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-A", "trust", "-U", "test").CombinedOutput(); err != nil {
 		t.Fatalf("initdb: %v\n%s", err, out)
@@ -61,7 +61,7 @@ func (p *Postgres) command(program string, args ...string) *exec.Cmd {
 	cmd := exec.Command(filepath.Join(p.bin, program), append(args, "-D", filepath.Join(p.dir, "data"))...)
 	cmd.Dir, cmd.SysProcAttr = p.dir, &syscall.SysProcAttr{Pdeathsig: syscall.SIGQUIT}
 	if os.Getuid() == 0 {
-		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: unprivileged, Gid: unprivileged}
+		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: nobodyUID, Gid: nobodyUID}
 	}
 	return cmd
 }
@@ -70,10 +70,10 @@ func (p *Postgres) command(program string, args ...string) *exec.Cmd {
 func (p *Postgres) Start() {
 	p.t.Helper()
 	p.server = p.command("postgres", "-k", p.dir, "-h", "")
-	Check(p.t, p.spawner.Do(p.server.Start))
+	NoError(p.t, p.spawner.Do(p.server.Start))
 	for deadline := time.Now().Add(2 * time.Minute); ; time.Sleep(20 * time.Millisecond) {
 		if err := p.exec("SELECT 1"); err == nil || time.Now().After(deadline) {
-			Check(p.t, err)
+			NoError(p.t, err)
 			return
 		}
 	}
@@ -101,19 +101,19 @@ func (p *Postgres) exec(statement string) error {
 	return err
 }
 
-// Database creates a database, and returns its URL.
-func (p *Postgres) Database(t testing.TB) string {
+// CreateDatabase creates a database, and returns its URL.
+func (p *Postgres) CreateDatabase(t testing.TB) string {
 	t.Helper()
 	name := "d" + strings.ToLower(rand.Text())
-	Check(t, p.exec("CREATE DATABASE "+name))
+	NoError(t, p.exec("CREATE DATABASE "+name))
 	return p.url(name)
 }
 
-// Lossy returns another URL for a database. Behind it, a transaction that contains the text marker
+// DropCommitResponses returns another URL for a database. Behind it, a transaction that contains the text marker
 // commits, but its client loses the connection instead of getting the answer.
-func (p *Postgres) Lossy(url, marker string) string {
+func (p *Postgres) DropCommitResponses(url, marker string) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	Check(p.t, err)
+	NoError(p.t, err)
 	p.t.Cleanup(func() { l.Close() })
 	go func() {
 		for client, err := l.Accept(); err == nil; client, err = l.Accept() {

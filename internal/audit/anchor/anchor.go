@@ -1,7 +1,7 @@
 // Package anchor regularly records the end of this peer's audit chain in the replicated state. So
 // the cluster notices if the chain is cut or replaced.
 //
-// It assumes only one Anchor for an audit log. It guarantees that it compares the chain with its
+// It assumes only one Service for an audit log. It guarantees that it compares the chain with its
 // last anchor before it records a new one. A new anchor would otherwise hide a cut chain.
 package anchor
 
@@ -20,54 +20,54 @@ import (
 )
 
 const (
-	every       = time.Second     // time between two anchors, if there are new records
-	stepTimeout = 5 * time.Second // time limit for one anchor
+	anchorInterval = time.Second     // time between two anchors, if there are new records
+	anchorTimeout  = 5 * time.Second // time limit for one anchor
 )
 
-// Anchor anchors one audit log. It is safe for concurrent use.
-type Anchor struct {
+// Service anchors one audit log. It is safe for concurrent use.
+type Service struct {
 	peer    string
 	log     *audit.Log
 	replica *replica.Replica
 	logger  *slog.Logger
 
-	taken, failed atomic.Uint64
+	accepted, failed atomic.Uint64
 
 	mu         sync.Mutex  // held while the chain is compared
 	reconciled atomic.Bool // the chain was compared with its anchor
 
-	fault atomic.Pointer[string]
+	chainMismatch atomic.Pointer[string]
 }
 
-// New returns an Anchor for the audit log of a peer.
-func New(peer string, log *audit.Log, r *replica.Replica, logger *slog.Logger) *Anchor {
-	return &Anchor{peer: peer, log: log, replica: r, logger: logger}
+// New returns an Service for the audit log of a peer.
+func New(peer string, log *audit.Log, r *replica.Replica, logger *slog.Logger) *Service {
+	return &Service{peer: peer, log: log, replica: r, logger: logger}
 }
 
-// Fault describes how the chain differs from its anchor. It is empty if there is no difference.
-func (a *Anchor) Fault() string {
-	if f := a.fault.Load(); f != nil {
+// ChainMismatch describes how the chain differs from its anchor. It is empty if there is no difference.
+func (a *Service) ChainMismatch() string {
+	if f := a.chainMismatch.Load(); f != nil {
 		return *f
 	}
 	return ""
 }
 
 // Counts returns the number of anchors that the cluster accepted, and of failed attempts.
-func (a *Anchor) Counts() (taken, failed uint64) { return a.taken.Load(), a.failed.Load() }
+func (a *Service) Counts() (taken, failed uint64) { return a.accepted.Load(), a.failed.Load() }
 
 // IsReconciled reports whether this process has compared the chain with its anchor.
-func (a *Anchor) IsReconciled() bool { return a.reconciled.Load() }
+func (a *Service) IsReconciled() bool { return a.reconciled.Load() }
 
 // Reconcile compares the chain with its anchor, once per process. It needs no keys. If the chain
-// does not contain the anchor, Reconcile logs this and adds a record to the audit log, and Fault
+// does not contain the anchor, Reconcile logs this and adds a record to the audit log, and ChainMismatch
 // describes it. This is not an error.
-func (a *Anchor) Reconcile(ctx context.Context) error {
+func (a *Service) Reconcile(ctx context.Context) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.reconciled.Load() {
 		return nil
 	}
-	view, err := a.replica.Fresh(ctx)
+	view, err := a.replica.LinearizableView(ctx)
 	if err != nil {
 		return err
 	}
@@ -83,19 +83,19 @@ func (a *Anchor) Reconcile(ctx context.Context) error {
 		return nil
 	}
 	fault := "the chain was broken before this start: its tail was cut, or it was exchanged; run 'spikectl audit verify DIRECTORY', and find out who did it"
-	if a.log.Begun() {
+	if a.log.IsNew() {
 		fault = fmt.Sprintf("the previous audit log is not here: the cluster had seen %d records, and a new log was begun after them; "+
 			"keep the old one if you have it; otherwise find out where it went", count)
 	}
 	a.logger.Error("the audit log of this peer does not contain the point that the cluster has anchored; the break is recorded", "fault", fault)
-	a.fault.Store(&fault)
+	a.chainMismatch.Store(&fault)
 	return nil
 }
 
 // Run anchors the end of the chain until life ends: every second if there are new records, and
 // after every 1,024 records. It also retries a log that refuses records.
-func (a *Anchor) Run(life context.Context) {
-	ticker := time.NewTicker(every)
+func (a *Service) Run(life context.Context) {
+	ticker := time.NewTicker(anchorInterval)
 	defer ticker.Stop()
 	var done uint64
 	for {
@@ -103,27 +103,27 @@ func (a *Anchor) Run(life context.Context) {
 		case <-life.Done():
 			return
 		case <-ticker.C:
-		case <-a.log.Due():
+		case <-a.log.AnchorDue():
 		}
-		a.log.Retry()
-		if a.log.Count() == done || !a.replica.View().Founded() {
+		a.log.RetryWrites()
+		if a.log.Count() == done || !a.replica.View().IsBootstrapped() {
 			continue
 		}
-		ctx, cancel := context.WithTimeout(life, stepTimeout)
-		at, err := a.anchor(ctx)
+		ctx, cancel := context.WithTimeout(life, anchorTimeout)
+		at, err := a.commitAnchor(ctx)
 		cancel()
 		if err != nil {
 			a.failed.Add(1)
 			a.logger.Debug("the audit log could not be anchored; it is tried again", "error", err)
 			continue
 		}
-		a.taken.Add(1)
+		a.accepted.Add(1)
 		done = at
 	}
 }
 
-// anchor records the current end of the chain in the state, and returns its count.
-func (a *Anchor) anchor(ctx context.Context) (uint64, error) {
+// commitAnchor records the current end of the chain in the state, and returns its count.
+func (a *Service) commitAnchor(ctx context.Context) (uint64, error) {
 	if err := a.Reconcile(ctx); err != nil {
 		return 0, err
 	}
@@ -131,7 +131,7 @@ func (a *Anchor) anchor(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	result, err := a.replica.Command(ctx, &fsmpb.Command{Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{
+	result, err := a.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_AnchorAudit{AnchorAudit: &fsmpb.AnchorAudit{
 		Peer: a.peer, Count: at.Count, Head: at.Head[:]}}})
 	switch {
 	case err != nil:

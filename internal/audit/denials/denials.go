@@ -2,11 +2,11 @@
 // flood of them must not fill the disk. So the first ones of an identity have a record each, and the
 // next ones are counted: one record opens a series, and another one ends it with the count.
 //
-// The package assumes only one Denials for an audit log. It guarantees:
+// The package assumes only one Recorder for an audit log. It guarantees:
 //
 //   - Record returns nil only after the log has the record of this request, or the one that opens
 //     its series. So every decision is on record before its answer.
-//   - A series covers one identity and one kind of decision, for at most Span. Its count is exact.
+//   - A series covers one identity and one kind of decision, for at most WindowDuration. Its count is exact.
 //   - A crash loses at most the counts of the open series. Their opening records remain, and
 //     audit.Verify reports them.
 package denials
@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// Single is the number of refusals within Span that have a record each.
-	Single = 16
-	// Span is the longest time that a series covers.
-	Span = time.Minute
-	// maxRuns bounds the identities that are followed at once. Refusals of further ones have a record
+	// MaxIndividualRecords is the number of refusals within WindowDuration that have a record each.
+	MaxIndividualRecords = 16
+	// WindowDuration is the longest time that a series covers.
+	WindowDuration = time.Minute
+	// maxWindows bounds the identities that are followed at once. Refusals of further ones have a record
 	// each. Identities are registered by the operators, so that a caller cannot make them up.
-	maxRuns = 4096
+	maxWindows = 4096
 )
 
 // Log is the audit log.
@@ -33,160 +33,160 @@ type Log interface {
 	Append(r audit.Record, durable bool) error
 }
 
-// Denials records refusals. It is safe for concurrent use.
-type Denials struct {
+// Recorder records refusals. It is safe for concurrent use.
+type Recorder struct {
 	log Log
 	now func() time.Time
 
-	mu   sync.Mutex // guards runs; a goroutine that holds it never waits for the mutex of a run
-	runs map[subject]*run
+	mu      sync.Mutex // guards runs; a goroutine that holds it never waits for the mutex of a run
+	windows map[windowKey]*window
 }
 
-type subject struct{ caller, decision string }
+type windowKey struct{ caller, decision string }
 
-// run counts the refusals of one subject within one Span.
-type run struct {
-	began time.Time
+// window counts the refusals of one subject within one WindowDuration.
+type window struct {
+	startedAt time.Time
 
 	// mu guards the next fields. It is held while the record that opens a series is written, so that
 	// no request that the series covers is answered before.
-	mu      sync.Mutex
-	single  int          // refusals with a record each
-	opening audit.Record // first record of the series
-	counted uint64       // refusals in the series; 0 if there is none
-	over    bool         // a later refusal belongs to another run
-	timer   *time.Timer  // ends the series
+	mu              sync.Mutex
+	individualCount int          // refusals with a record each
+	firstRecord     audit.Record // first record of the series
+	seriesCount     uint64       // refusals in the series; 0 if there is none
+	isClosed        bool         // a later refusal belongs to another run
+	timer           *time.Timer  // ends the series
 }
 
-// New returns a Denials that writes to log.
-func New(log Log, now func() time.Time) *Denials {
-	return &Denials{log: log, now: now, runs: map[subject]*run{}}
+// New returns a Recorder that writes to log.
+func New(log Log, now func() time.Time) *Recorder {
+	return &Recorder{log: log, now: now, windows: map[windowKey]*window{}}
 }
 
 // Record records a refusal, or counts it in a series. An error means that it is not on record, and
 // must not be answered.
-func (d *Denials) Record(r audit.Record) error {
-	of := subject{r.Caller, r.Decision}
+func (d *Recorder) Record(r audit.Record) error {
+	of := windowKey{r.Caller, r.Decision}
 	for {
-		run := d.runOf(of)
+		run := d.windowFor(of)
 		if run == nil {
 			return d.log.Append(r, false)
 		}
 		switch how, err := d.add(of, run, r); {
 		case err != nil:
 			return err
-		case how == alone:
+		case how == needsOwnRecord:
 			return d.log.Append(r, false)
-		case how == covered:
+		case how == countedInSeries:
 			return nil
 		}
 	}
 }
 
-// place says where a refusal is recorded.
-type place int
+// addResult says where a refusal is recorded.
+type addResult int
 
 const (
-	nowhere place = iota // the run is over: ask the next one
-	alone                // it needs a record of its own
-	covered              // a series covers it, whose opening record is written
+	windowClosed    addResult = iota // the run is over: ask the next one
+	needsOwnRecord                   // it needs a record of its own
+	countedInSeries                  // a series covers it, whose opening record is written
 )
 
 // add adds a refusal to a run.
-func (d *Denials) add(of subject, run *run, r audit.Record) (place, error) {
+func (d *Recorder) add(of windowKey, run *window, r audit.Record) (addResult, error) {
 	run.mu.Lock()
 	defer run.mu.Unlock()
-	if !run.over && d.now().Sub(run.began) >= Span {
-		if err := d.end(of, run); err != nil {
-			return nowhere, err
+	if !run.isClosed && d.now().Sub(run.startedAt) >= WindowDuration {
+		if err := d.closeWindow(of, run); err != nil {
+			return windowClosed, err
 		}
 	}
 	switch {
-	case run.over:
-		return nowhere, nil
-	case run.counted > 0:
-	case run.single < Single:
-		run.single++
-		return alone, nil
+	case run.isClosed:
+		return windowClosed, nil
+	case run.seriesCount > 0:
+	case run.individualCount < MaxIndividualRecords:
+		run.individualCount++
+		return needsOwnRecord, nil
 	default:
-		r.Phase = audit.PhaseSeries
+		r.Phase = audit.PhaseSeriesStart
 		if err := d.log.Append(r, false); err != nil {
-			return nowhere, err
+			return windowClosed, err
 		}
-		run.opening = r
-		run.timer = time.AfterFunc(Span, func() { d.expire(of, run) })
+		run.firstRecord = r
+		run.timer = time.AfterFunc(WindowDuration, func() { d.expire(of, run) })
 	}
-	run.counted++
-	return covered, nil
+	run.seriesCount++
+	return countedInSeries, nil
 }
 
-// runOf returns the current run of a subject, or nil if too many are followed.
-func (d *Denials) runOf(of subject) *run {
+// windowFor returns the current run of a subject, or nil if too many are followed.
+func (d *Recorder) windowFor(of windowKey) *window {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if r := d.runs[of]; r != nil {
+	if r := d.windows[of]; r != nil {
 		return r
 	}
 	now := d.now()
-	if len(d.runs) >= maxRuns {
-		for s, r := range d.runs {
+	if len(d.windows) >= maxWindows {
+		for s, r := range d.windows {
 			// The timer of a series removes its run.
-			if now.Sub(r.began) >= Span && r.mu.TryLock() {
-				if r.counted == 0 {
-					r.over = true
-					delete(d.runs, s)
+			if now.Sub(r.startedAt) >= WindowDuration && r.mu.TryLock() {
+				if r.seriesCount == 0 {
+					r.isClosed = true
+					delete(d.windows, s)
 				}
 				r.mu.Unlock()
 			}
 		}
-		if len(d.runs) >= maxRuns {
+		if len(d.windows) >= maxWindows {
 			return nil
 		}
 	}
-	r := &run{began: now}
-	d.runs[of] = r
+	r := &window{startedAt: now}
+	d.windows[of] = r
 	return r
 }
 
-// end ends a run, and records the count of its series. The caller holds run.mu. After an error the
+// closeWindow ends a run, and records the count of its series. The caller holds run.mu. After an error the
 // run goes on, and its count is kept.
-func (d *Denials) end(of subject, run *run) error {
-	if run.counted > 0 {
-		o := run.opening
-		err := d.log.Append(audit.Record{Op: audit.OpCounted, Phase: audit.PhaseCounted, Request: o.Request, Caller: o.Caller, Decision: o.Decision, Count: run.counted}, false)
+func (d *Recorder) closeWindow(of windowKey, run *window) error {
+	if run.seriesCount > 0 {
+		o := run.firstRecord
+		err := d.log.Append(audit.Record{Op: audit.OpSeriesEnd, Phase: audit.PhaseSeriesEnd, RequestID: o.RequestID, Caller: o.Caller, Decision: o.Decision, Count: run.seriesCount}, false)
 		if err != nil {
 			return err
 		}
 		run.timer.Stop()
 	}
-	run.over = true
+	run.isClosed = true
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	delete(d.runs, of)
+	delete(d.windows, of)
 	return nil
 }
 
-func (d *Denials) expire(of subject, run *run) {
+func (d *Recorder) expire(of windowKey, run *window) {
 	run.mu.Lock()
 	defer run.mu.Unlock()
-	if !run.over && d.end(of, run) != nil {
-		run.timer.Reset(Span)
+	if !run.isClosed && d.closeWindow(of, run) != nil {
+		run.timer.Reset(WindowDuration)
 	}
 }
 
 // Close records the counts of all open series. The peer calls it before it closes its audit log.
-func (d *Denials) Close() error {
+func (d *Recorder) Close() error {
 	d.mu.Lock()
-	open := make(map[subject]*run, len(d.runs))
-	for of, run := range d.runs {
+	open := make(map[windowKey]*window, len(d.windows))
+	for of, run := range d.windows {
 		open[of] = run
 	}
 	d.mu.Unlock()
 	var first error
 	for of, run := range open {
 		run.mu.Lock()
-		if !run.over {
-			if err := d.end(of, run); err != nil && first == nil {
+		if !run.isClosed {
+			if err := d.closeWindow(of, run); err != nil && first == nil {
 				first = err
 			}
 		}

@@ -12,15 +12,15 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit/denials"
 )
 
-// tape is an audit log in memory, with a clock that the test moves.
-type tape struct {
+// fakeLog is an audit log in memory, with a clock that the test moves.
+type fakeLog struct {
 	mu      sync.Mutex
 	records []audit.Record
 	fail    error
 	time    time.Time
 }
 
-func (l *tape) Append(r audit.Record, _ bool) error {
+func (l *fakeLog) Append(r audit.Record, _ bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.fail == nil {
@@ -29,26 +29,26 @@ func (l *tape) Append(r audit.Record, _ bool) error {
 	return l.fail
 }
 
-func (l *tape) now() time.Time {
+func (l *fakeLog) now() time.Time {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.time
 }
 
-func (l *tape) pass(d time.Duration) {
+func (l *fakeLog) advance(d time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.time = l.time.Add(d)
 }
 
-// breaks makes the log refuse records, or take them again.
-func (l *tape) breaks(err error) {
+// failWith makes the log refuse records, or take them again.
+func (l *fakeLog) failWith(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.fail = err
 }
 
-func (l *tape) phases() map[string]int {
+func (l *fakeLog) phases() map[string]int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	n := map[string]int{}
@@ -58,21 +58,21 @@ func (l *tape) phases() map[string]int {
 	return n
 }
 
-func (l *tape) last() audit.Record {
+func (l *fakeLog) last() audit.Record {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.records[len(l.records)-1]
 }
 
 func denial(caller string, n int) audit.Record {
-	return audit.Record{Op: "secret.get", Phase: audit.PhaseDecision, Caller: caller, Request: fmt.Sprint(caller, n), Decision: audit.Deny}
+	return audit.Record{Op: "secret.get", Phase: audit.PhaseDecision, Caller: caller, RequestID: fmt.Sprint(caller, n), Decision: audit.DecisionDeny}
 }
 
 // Invariant 8: a flood of denials costs few records. Each denial is covered by one that was written
 // before it is answered, and the counts are exact.
-func TestSeries(t *testing.T) {
+func TestRepeatedDenialsAreCountedInSeries(t *testing.T) {
 	t.Parallel()
-	l := &tape{time: time.Unix(1000, 0)}
+	l := &fakeLog{time: time.Unix(1000, 0)}
 	d := denials.New(l, l.now)
 	const flood = 5000
 	var callers sync.WaitGroup
@@ -82,7 +82,7 @@ func TestSeries(t *testing.T) {
 				if err := d.Record(denial("a", worker*flood+i)); err != nil {
 					t.Error(err)
 				}
-				if n := l.phases(); n[audit.PhaseSeries] == 0 && n[audit.PhaseDecision] <= i {
+				if n := l.phases(); n[audit.PhaseSeriesStart] == 0 && n[audit.PhaseDecision] <= i {
 					t.Errorf("after %d denials there are the records %v", i+1, n)
 					return
 				}
@@ -94,26 +94,26 @@ func TestSeries(t *testing.T) {
 		t.Error("another caller is not recorded singly:", err)
 	}
 	refusal := denial("a", 0)
-	refusal.Decision = audit.Refuse
+	refusal.Decision = audit.DecisionRefuse
 	if err := d.Record(refusal); err != nil || l.last().Phase != audit.PhaseDecision {
 		t.Error("another decision is not recorded singly:", err)
 	}
 	// Concurrent records have no order: the opening one may overtake single ones.
-	at := slices.IndexFunc(l.records, func(r audit.Record) bool { return r.Phase == audit.PhaseSeries })
-	if at < 0 || l.phases()[audit.PhaseSeries] != 1 || l.records[at].Request == "" {
+	at := slices.IndexFunc(l.records, func(r audit.Record) bool { return r.Phase == audit.PhaseSeriesStart })
+	if at < 0 || l.phases()[audit.PhaseSeriesStart] != 1 || l.records[at].RequestID == "" {
 		t.Fatalf("%+v", l.records)
 	}
 	opening := l.records[at]
 
-	l.pass(denials.Span) // the next denial ends the series, and is recorded singly again
+	l.advance(denials.WindowDuration) // the next denial ends the series, and is recorded singly again
 	if err := d.Record(denial("a", 0)); err != nil {
 		t.Fatal(err)
 	}
 	counted := l.records[len(l.records)-2]
-	if counted.Phase != audit.PhaseCounted || counted.Request != opening.Request || counted.Caller != "a" || counted.Decision != audit.Deny || counted.Count != flood-denials.Single {
+	if counted.Phase != audit.PhaseSeriesEnd || counted.RequestID != opening.RequestID || counted.Caller != "a" || counted.Decision != audit.DecisionDeny || counted.Count != flood-denials.MaxIndividualRecords {
 		t.Errorf("%+v", counted)
 	}
-	if want := denials.Single + 3; l.phases()[audit.PhaseDecision] != want || l.last().Phase != audit.PhaseDecision {
+	if want := denials.MaxIndividualRecords + 3; l.phases()[audit.PhaseDecision] != want || l.last().Phase != audit.PhaseDecision {
 		t.Errorf("%v, want %d single records", l.phases(), want)
 	}
 }
@@ -121,9 +121,9 @@ func TestSeries(t *testing.T) {
 // Close records the counts, so that only a crash loses them.
 func TestClose(t *testing.T) {
 	t.Parallel()
-	l := &tape{}
+	l := &fakeLog{}
 	d := denials.New(l, l.now)
-	for i := range denials.Single + 7 {
+	for i := range denials.MaxIndividualRecords + 7 {
 		if err := d.Record(denial("a", i)); err != nil {
 			t.Fatal(err)
 		}
@@ -141,30 +141,30 @@ func TestClose(t *testing.T) {
 // written is kept.
 func TestBrokenLog(t *testing.T) {
 	t.Parallel()
-	l := &tape{time: time.Unix(1000, 0)}
+	l := &fakeLog{time: time.Unix(1000, 0)}
 	d := denials.New(l, l.now)
 	full := errors.New("no space left on device")
-	for i := range denials.Single {
+	for i := range denials.MaxIndividualRecords {
 		d.Record(denial("a", i))
 	}
-	l.breaks(full)
+	l.failWith(full)
 	for range 2 {
 		if err := d.Record(denial("a", 0)); !errors.Is(err, full) {
 			t.Fatal("a series without its opening record:", err)
 		}
 	}
-	l.breaks(nil)
+	l.failWith(nil)
 	for range 3 {
 		if err := d.Record(denial("a", 0)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	l.pass(denials.Span)
-	l.breaks(full)
+	l.advance(denials.WindowDuration)
+	l.failWith(full)
 	if err := d.Record(denial("a", 0)); !errors.Is(err, full) {
 		t.Fatal(err)
 	}
-	l.breaks(nil)
+	l.failWith(nil)
 	if err := d.Close(); err != nil || l.last().Count != 3 {
 		t.Errorf("%+v, %v", l.last(), err)
 	}

@@ -23,16 +23,16 @@ import (
 )
 
 const (
-	pollEvery    = 200 * time.Millisecond
+	pollInterval = 200 * time.Millisecond
 	closeTimeout = time.Second
 )
 
 // Output connects to a collector. Each Write to the result is one record.
 type Output func() (io.WriteCloser, error)
 
-// Parse returns the Output with this name: stdout, syslog (of this machine), syslog+tcp://HOST:PORT or
+// ParseOutput returns the Output with this name: stdout, syslog (of this machine), syslog+tcp://HOST:PORT or
 // syslog+udp://HOST:PORT.
-func Parse(name string) (Output, error) {
+func ParseOutput(name string) (Output, error) {
 	scheme, address, _ := strings.Cut(name, "://")
 	host, port, _ := net.SplitHostPort(address)
 	switch {
@@ -49,12 +49,12 @@ func Parse(name string) (Output, error) {
 
 func openStdout() (io.WriteCloser, error) {
 	signal.Ignore(syscall.SIGPIPE) // otherwise a collector that closes the pipe would end the process
-	return stdout{os.Stdout}, nil
+	return stdoutWriter{os.Stdout}, nil
 }
 
-type stdout struct{ io.Writer }
+type stdoutWriter struct{ io.Writer }
 
-func (stdout) Close() error { return nil }
+func (stdoutWriter) Close() error { return nil }
 
 // Forwarder copies the records of one log. It is safe for concurrent use.
 type Forwarder struct {
@@ -86,7 +86,7 @@ func (f *Forwarder) run(life context.Context, output Output, logger *slog.Logger
 		return err
 	}
 	for more, failing := true, false; more; {
-		more = wait.Sleep(life, pollEvery)
+		more = wait.Sleep(life, pollInterval)
 		err := f.tail.Read(send)
 		if err != nil && !failing {
 			logger.Warn("audit records could not be sent to the log collector; retrying", "error", err)

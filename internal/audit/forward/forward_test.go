@@ -15,9 +15,9 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit/forward"
 )
 
-// start forwards a log with small files to output, and appends records to it.
-func start(t *testing.T, output forward.Output, records int) (*audit.Log, *forward.Forwarder) {
-	log, err := audit.Open(audit.Config{Dir: t.TempDir(), Peer: "nexus-1", FileBytes: 2000})
+// startForwarder forwards a log with small files to output, and appends records to it.
+func startForwarder(t *testing.T, output forward.Output, records int) (*audit.Log, *forward.Forwarder) {
+	log, err := audit.Open(audit.Config{Dir: t.TempDir(), Peer: "nexus-1", MaxFileBytes: 2000})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -42,7 +42,7 @@ func TestStalledCollector(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		collector, pipe := io.Pipe()
 		attempts := 0
-		log, f := start(t, func() (io.WriteCloser, error) {
+		log, f := startForwarder(t, func() (io.WriteCloser, error) {
 			if attempts++; attempts < 3 {
 				return nil, errors.New("connection refused")
 			}
@@ -73,11 +73,11 @@ func TestSyslog(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer listener.Close()
-	output, err := forward.Parse("syslog+tcp://" + listener.Addr().String())
+	output, err := forward.ParseOutput("syslog+tcp://" + listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	start(t, output, 1)
+	startForwarder(t, output, 1)
 	conn, err := listener.Accept()
 	if err != nil {
 		t.Fatal(err)
@@ -93,7 +93,7 @@ func TestParse(t *testing.T) {
 	t.Parallel()
 	for name, valid := range map[string]bool{"stdout": true, "syslog": true, "syslog+udp://[::1]:514": true, "": false,
 		"stderr": false, "syslog://a:1": false, "syslog+tcp://a": false, "syslog+tcp": false, "stdout://a:1": false} {
-		if _, err := forward.Parse(name); (err == nil) != valid {
+		if _, err := forward.ParseOutput(name); (err == nil) != valid {
 			t.Errorf("%q: %v", name, err)
 		}
 	}

@@ -33,8 +33,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Text returns a write id as audit records have it.
-func Text(id *fsmpb.WriteID) string {
+// EncodeWriteID returns a write id as audit records have it.
+func EncodeWriteID(id *fsmpb.WriteID) string {
 	raw, err := proto.Marshal(id)
 	if err != nil { // impossible: it has only bytes and numbers
 		panic(err)
@@ -42,7 +42,7 @@ func Text(id *fsmpb.WriteID) string {
 	return base64.RawURLEncoding.EncodeToString(raw)
 }
 
-func parse(text string) (*fsmpb.WriteID, error) {
+func decodeWriteID(text string) (*fsmpb.WriteID, error) {
 	raw, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil {
 		return nil, err
@@ -58,11 +58,11 @@ func parse(text string) (*fsmpb.WriteID, error) {
 }
 
 const (
-	checkEvery   = time.Second
-	checkTimeout = 5 * time.Second
-	// graceChecks is the number of checks without a result before the write id is refused. Until then
+	checkInterval = time.Second
+	checkTimeout  = 5 * time.Second
+	// checksBeforeRefusal is the number of checks without a result before the write id is refused. Until then
 	// the client can complete the change by a retry.
-	graceChecks = 60
+	checksBeforeRefusal = 60
 )
 
 // Log is the audit log.
@@ -77,15 +77,15 @@ type Tracker struct {
 	logger  *slog.Logger
 
 	mu      sync.Mutex // guards changes
-	changes []*change
+	pending []*pendingWrite
 }
 
-// change is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
-type change struct {
-	audit.Unfinished
-	id      *fsmpb.WriteID // nil if the intent has none
-	checked uint64         // index up to which the change has no result
-	checks  int            // number of views without a result
+// pendingWrite is an unfinished change. Its fields belong to the goroutine that took it from the Tracker.
+type pendingWrite struct {
+	audit.UnfinishedWrite
+	id           *fsmpb.WriteID // nil if the intent has none
+	checkedIndex uint64         // index up to which the change has no result
+	checkCount   int            // number of views without a result
 }
 
 // New returns a Tracker that writes to log.
@@ -94,41 +94,41 @@ func New(log Log, peer *replica.Replica, logger *slog.Logger) *Tracker {
 }
 
 // Track adds a change. Run records its missing outcomes.
-func (t *Tracker) Track(u audit.Unfinished) {
-	id, _ := parse(u.Intents[0].Write)
+func (t *Tracker) Track(u audit.UnfinishedWrite) {
+	id, _ := decodeWriteID(u.Intents[0].WriteID)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.changes = append(t.changes, &change{Unfinished: u, id: id, checked: id.GetIndex()})
+	t.pending = append(t.pending, &pendingWrite{UnfinishedWrite: u, id: id, checkedIndex: id.GetIndex()})
 }
 
 // Run records outcomes until life ends. It begins with the changes that earlier processes left
 // unfinished in the first count records of the log in dir.
 func (t *Tracker) Run(life context.Context, dir string, count uint64) {
-	found, err := audit.FindUnfinished(dir, count)
+	found, err := audit.FindUnfinishedWrites(dir, count)
 	if err != nil {
 		t.logger.Error("outcomes of changes before this start may be missing in the audit log", "error", err)
 	}
 	for _, u := range found {
 		t.Track(u)
 	}
-	for more := true; more; more = wait.Sleep(life, checkEvery) {
-		t.check(life)
+	for more := true; more; more = wait.Sleep(life, checkInterval) {
+		t.resolvePending(life)
 	}
 }
 
-// check records the outcomes that a fresh view has.
-func (t *Tracker) check(ctx context.Context) {
+// resolvePending records the outcomes that a fresh view has.
+func (t *Tracker) resolvePending(ctx context.Context) {
 	t.mu.Lock()
-	changes := t.changes
-	t.changes = nil
+	changes := t.pending
+	t.pending = nil
 	t.mu.Unlock()
 	if len(changes) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	view, err := t.replica.Fresh(ctx)
-	var left []*change
+	view, err := t.replica.LinearizableView(ctx)
+	var left []*pendingWrite
 	for _, c := range changes {
 		if err != nil || !t.resolve(ctx, view, c) {
 			left = append(left, c)
@@ -136,38 +136,38 @@ func (t *Tracker) check(ctx context.Context) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.changes = append(left, t.changes...)
+	t.pending = append(left, t.pending...)
 }
 
 // resolve takes the next step for c. It reports whether all outcomes of c are on record.
-func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *change) bool {
-	result := c.result(view)
+func (t *Tracker) resolve(ctx context.Context, view *fsm.View, c *pendingWrite) bool {
+	result := c.finalResult(view)
 	if result == nil {
-		c.checked = max(c.checked, view.Index())
-		if c.checks++; c.checks >= graceChecks && !view.Seal().Sealed && ctx.Err() == nil {
+		c.checkedIndex = max(c.checkedIndex, view.Index())
+		if c.checkCount++; c.checkCount >= checksBeforeRefusal && !view.Seal().Sealed && ctx.Err() == nil {
 			// The next check sees the result. After an error, it tries again.
 			refusal := &fsmpb.RefuseWrite{Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
-			_, _ = t.replica.Command(ctx, &fsmpb.Command{WriteId: c.id,
+			_, _ = t.replica.ProposeCommand(ctx, &fsmpb.Command{WriteId: c.id,
 				Op: &fsmpb.Command_RefuseWrite{RefuseWrite: refusal}})
 		}
 		return false
 	}
-	for ; c.Outcomes < len(c.Intents); c.Outcomes++ {
-		r, intent := outcome(result, c.Outcomes), c.Intents[c.Outcomes]
-		r.Request, r.Caller, r.Op, r.Path, r.Name = intent.Request, intent.Caller, intent.Op, intent.Path, intent.Name
-		if err := t.log.Append(r, false); err != nil && !errors.Is(err, audit.ErrDelayed) {
+	for ; c.OutcomeCount < len(c.Intents); c.OutcomeCount++ {
+		r, intent := outcomeRecord(result, c.OutcomeCount), c.Intents[c.OutcomeCount]
+		r.RequestID, r.Caller, r.Op, r.Path, r.EncryptedPath = intent.RequestID, intent.Caller, intent.Op, intent.Path, intent.EncryptedPath
+		if err := t.log.Append(r, false); err != nil && !errors.Is(err, audit.ErrWriteDeferred) {
 			return false
 		}
 	}
 	return true
 }
 
-// result returns the final result of c, or nil if c may still take effect.
-func (c *change) result(view *fsm.View) *fsmpb.Result {
+// finalResult returns the final result of c, or nil if c may still take effect.
+func (c *pendingWrite) finalResult(view *fsm.View) *fsmpb.Result {
 	if c.id == nil {
 		return &fsmpb.Result{Code: fsmpb.Code_WINDOW_EXPIRED, Index: view.Index()}
 	}
-	result := view.Replay([16]byte(c.id.Id), c.id.Request, c.checked)
+	result := view.Replay([16]byte(c.id.Id), c.id.Request, c.checkedIndex)
 	if result == nil && c.id.Index < view.WindowFloor() { // never applied, and too old to be applied now
 		return &fsmpb.Result{Code: fsmpb.Code_REFUSED, Index: view.Index(),
 			Refusal: &fsmpb.Refusal{Code: string(secret.CodeExpired)}}
@@ -175,21 +175,21 @@ func (c *change) result(view *fsm.View) *fsmpb.Result {
 	return result
 }
 
-// outcome returns what result says about one object of a change.
-func outcome(result *fsmpb.Result, object int) audit.Record {
+// outcomeRecord returns what result says about one object of a change.
+func outcomeRecord(result *fsmpb.Result, object int) audit.Record {
 	r := audit.Record{Phase: audit.PhaseOutcome, Index: result.Index, Detail: "found later"}
 	switch result.Code {
 	case fsmpb.Code_OK:
-		r.Decision, r.Result = audit.Allow, "ok"
+		r.Decision, r.Result = audit.DecisionAllow, "ok"
 		if object < len(result.Operations) { // a policy has no versions
 			r.Version = result.Operations[object].Version
 		}
 	case fsmpb.Code_REFUSED:
-		r.Decision, r.Result = audit.Refuse, result.Refusal.GetCode()
+		r.Decision, r.Result = audit.DecisionRefuse, result.Refusal.GetCode()
 	case fsmpb.Code_WRITE_ID_REUSED:
-		r.Decision, r.Result = audit.Refuse, string(secret.CodeInvalid)
+		r.Decision, r.Result = audit.DecisionRefuse, string(secret.CodeInvalid)
 	default:
-		r.Decision, r.Result = audit.Unknown, string(secret.CodeUnknown)
+		r.Decision, r.Result = audit.DecisionUnknown, string(secret.CodeOutcomeUnknown)
 		r.Detail = "the cluster keeps no result of this change"
 	}
 	return r

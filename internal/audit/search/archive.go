@@ -15,50 +15,50 @@ import (
 
 // A page of the archive begins no further object after this time, or with this many records.
 const (
-	archivePageTime    = 2 * time.Second
-	archivePageRecords = 500
+	maxArchivePageTime    = 2 * time.Second
+	maxArchivePageRecords = 500
 )
 
 // searchArchive returns the next page of the copies of a hole. The first page has the gaps.
-func (s *Search) searchArchive(ctx context.Context, q audit.Query, from source) result {
-	r, hole := result{next: from}, from.Hole
-	all, err := s.cfg.Archive.AuditParts(ctx)
+func (s *Searcher) searchArchive(ctx context.Context, q audit.Query, from sourceCursor) sourcePage {
+	r, hole := sourcePage{next: from}, from.Hole
+	all, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
-		r.End, r.gaps = true, []types.AuditGap{unreadable(from, hole.First, hole.Last)}
+		r.End, r.gaps = true, []types.AuditGap{unreadableGap(from, hole.First, hole.Last)}
 		if from.Object == "" {
-			r.gaps = append(r.gaps, gaps(ctx, q, from, nil)...)
+			r.gaps = append(r.gaps, findArchiveGaps(ctx, q, from, nil)...)
 		}
 		return r
 	}
-	parts := slices.DeleteFunc(all, func(p audit.Part) bool {
+	parts := slices.DeleteFunc(all, func(p audit.ArchivedFile) bool {
 		return p.Peer != from.Peer || p.Incarnation != from.Incarnation || p.Last < hole.First || p.First > hole.Last ||
 			p.Name < from.Object || slices.Contains(hole.Kept, [2]uint64{p.First, p.Last})
 	})
 	if from.Object == "" {
-		r.gaps = gaps(ctx, q, from, parts)
-		parts = parts[countEarly(ctx, q, parts):]
+		r.gaps = findArchiveGaps(ctx, q, from, parts)
+		parts = parts[countFilesBeforeRange(ctx, q, parts):]
 	}
 	began, wasLate := time.Now(), false
 	for i, p := range parts {
 		if p.Name != from.Object {
 			r.next.Object, r.next.After = p.Name, hole.First-1
 		}
-		if i > 0 && (len(r.Records) >= archivePageRecords || time.Since(began) > archivePageTime) {
+		if i > 0 && (len(r.Records) >= maxArchivePageRecords || time.Since(began) > maxArchivePageTime) {
 			return r
 		}
 		q.After = r.next.After
-		page, err := scan(ctx, p, q)
+		page, err := scanArchivedFile(ctx, p, q)
 		switch {
 		case errors.Is(err, audit.ErrAltered), errors.Is(err, audit.ErrMissing):
-			r.gaps = append(r.gaps, unreadable(from, p.First, p.Last))
+			r.gaps = append(r.gaps, unreadableGap(from, p.First, p.Last))
 			continue
 		case err != nil && i > 0: // the next page tries again, with all of its time
 			return r
 		case err != nil:
-			r.End, r.gaps = true, append(r.gaps, unreadable(from, p.First, hole.Last))
+			r.End, r.gaps = true, append(r.gaps, unreadableGap(from, p.First, hole.Last))
 			return r
 		case page.Damaged:
-			r.gaps = append(r.gaps, unreadable(from, p.First, p.Last))
+			r.gaps = append(r.gaps, unreadableGap(from, p.First, p.Last))
 		}
 		r.Records, r.At = append(r.Records, page.Records...), page.At
 		r.objects = append(r.objects, slices.Repeat([]string{p.Name}, len(page.Records))...)
@@ -66,17 +66,17 @@ func (s *Search) searchArchive(ctx context.Context, q audit.Query, from source) 
 			r.next.After = page.Through
 			return r
 		}
-		if wasLate && q.IsLate(page.At) {
+		if wasLate && q.IsAfterRange(page.At) {
 			break
 		}
-		wasLate = q.IsLate(page.At)
+		wasLate = q.IsAfterRange(page.At)
 	}
 	r.End = true
 	return r
 }
 
-// scan searches one object. The page is authentic only if there is no error.
-func scan(ctx context.Context, p audit.Part, q audit.Query) (page audit.Page, err error) {
+// scanArchivedFile searches one object. The page is authentic only if there is no error.
+func scanArchivedFile(ctx context.Context, p audit.ArchivedFile, q audit.Query) (page audit.Page, err error) {
 	err = p.Read(func(content io.Reader) (err error) {
 		page, err = audit.Scan(ctx, content, q)
 		return err
@@ -84,40 +84,40 @@ func scan(ctx context.Context, p audit.Part, q audit.Query) (page audit.Page, er
 	return page, err
 }
 
-// endOf returns the time of the last record of an object, or zero if it cannot be read.
-func endOf(ctx context.Context, p audit.Part) time.Time {
-	page, err := scan(ctx, p, audit.Query{After: p.Last - 1})
+// lastRecordTime returns the time of the last record of an object, or zero if it cannot be read.
+func lastRecordTime(ctx context.Context, p audit.ArchivedFile) time.Time {
+	page, err := scanArchivedFile(ctx, p, audit.Query{After: p.Last - 1})
 	if err != nil {
 		return time.Time{}
 	}
 	return page.At
 }
 
-// countEarly returns the number of leading objects that end before the period of q. The times of the
+// countFilesBeforeRange returns the number of leading objects that end before the period of q. The times of the
 // store are only a hint, which the content of the last such object must confirm.
-func countEarly(ctx context.Context, q audit.Query, parts []audit.Part) int {
-	n := slices.IndexFunc(parts, func(p audit.Part) bool { return !q.IsEarly(p.Stored) })
+func countFilesBeforeRange(ctx context.Context, q audit.Query, parts []audit.ArchivedFile) int {
+	n := slices.IndexFunc(parts, func(p audit.ArchivedFile) bool { return !q.IsBeforeRange(p.UploadedAt) })
 	if n < 0 {
 		n = len(parts)
 	}
-	if n > 0 && q.IsEarly(endOf(ctx, parts[n-1])) {
+	if n > 0 && q.IsBeforeRange(lastRecordTime(ctx, parts[n-1])) {
 		return n
 	}
 	return 0
 }
 
-// gaps returns the parts of a hole that no object has, as far as they overlap the period of q.
-func gaps(ctx context.Context, q audit.Query, from source, parts []audit.Part) (list []types.AuditGap) {
+// findArchiveGaps returns the parts of a hole that no object has, as far as they overlap the period of q.
+func findArchiveGaps(ctx context.Context, q audit.Query, from sourceCursor, parts []audit.ArchivedFile) (list []types.AuditGap) {
 	hole := from.Hole
 	next := hole.First // first record that no object so far has
-	var previous *audit.Part
+	var previous *audit.ArchivedFile
 	add := func(last uint64, until time.Time) {
 		gap := types.AuditGap{Peer: from.Peer, Reason: from.Reason, First: next, From: hole.From, Until: until}
 		if last >= next && last < math.MaxUint64 {
 			gap.Last = last
 		}
 		if previous != nil {
-			gap.From = cmp.Or(endOf(ctx, *previous), hole.From)
+			gap.From = cmp.Or(lastRecordTime(ctx, *previous), hole.From)
 		}
 		if q.Overlaps(gap.From, gap.Until) {
 			list = append(list, gap)
@@ -125,7 +125,7 @@ func gaps(ctx context.Context, q audit.Query, from source, parts []audit.Part) (
 	}
 	for i, p := range parts {
 		if p.First > next {
-			add(p.First-1, cmp.Or(endOf(ctx, p), hole.Until))
+			add(p.First-1, cmp.Or(lastRecordTime(ctx, p), hole.Until))
 		}
 		if p.Last >= next {
 			next, previous = p.Last+1, &parts[i]
@@ -138,8 +138,8 @@ func gaps(ctx context.Context, q audit.Query, from source, parts []audit.Part) (
 	return list
 }
 
-// unreadable returns the gap for records that the archive did not deliver.
-func unreadable(from source, first, last uint64) types.AuditGap {
+// unreadableGap returns the gap for records that the archive did not deliver.
+func unreadableGap(from sourceCursor, first, last uint64) types.AuditGap {
 	if last == math.MaxUint64 {
 		last = 0
 	}
@@ -147,10 +147,10 @@ func unreadable(from source, first, last uint64) types.AuditGap {
 		From: from.Hole.From, Until: from.Hole.Until}
 }
 
-// earlierIncarnations returns the sources for the logs from before a restore or a recovery. results are
+// findEarlierIncarnations returns the sources for the logs from before a restore or a recovery. results are
 // the first pages of the members. If no member's log reaches back to the period of q, that is a gap: the
 // state no longer says which peers there were, nor where their logs ended.
-func (s *Search) earlierIncarnations(ctx context.Context, q audit.Query, results []result) (r result) {
+func (s *Searcher) findEarlierIncarnations(ctx context.Context, q audit.Query, results []sourcePage) (r sourcePage) {
 	r.End = true
 	var began time.Time
 	for _, peer := range results {
@@ -161,19 +161,19 @@ func (s *Search) earlierIncarnations(ctx context.Context, q audit.Query, results
 	if began.IsZero() || began.After(q.Since) {
 		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapRestored, Until: began})
 	}
-	parts, err := s.cfg.Archive.AuditParts(ctx)
+	parts, err := s.cfg.Archive.ArchivedAuditFiles(ctx)
 	if err != nil {
 		r.gaps = append(r.gaps, types.AuditGap{Reason: types.GapArchive})
 	}
 	for _, p := range parts {
-		n := len(r.found) - 1
+		n := len(r.newSources) - 1
 		switch {
 		case p.Incarnation >= s.cfg.Incarnation():
-		case n >= 0 && r.found[n].Peer == p.Peer && r.found[n].Incarnation == p.Incarnation:
-			r.found[n].Hole.Last = max(r.found[n].Hole.Last, p.Last)
+		case n >= 0 && r.newSources[n].Peer == p.Peer && r.newSources[n].Incarnation == p.Incarnation:
+			r.newSources[n].Hole.Last = max(r.newSources[n].Hole.Last, p.Last)
 		default:
-			r.found = append(r.found, source{Peer: p.Peer, Incarnation: p.Incarnation,
-				Hole: &audit.Hole{First: p.First, Last: p.Last}, Reason: types.GapMoved})
+			r.newSources = append(r.newSources, sourceCursor{Peer: p.Peer, Incarnation: p.Incarnation,
+				Hole: &audit.Gap{First: p.First, Last: p.Last}, Reason: types.GapMoved})
 		}
 	}
 	return r

@@ -34,7 +34,7 @@ import (
 )
 
 const (
-	callFind    = "audit.find"
+	rpcFind     = "audit.find"
 	peerTimeout = 4 * time.Second // for the answer of one peer
 	// maxSources bounds the sources that one request reads. Further ones wait for a later page.
 	maxSources = 32
@@ -44,79 +44,79 @@ const (
 type Keys interface {
 	// HashPaths returns all hashes that stand for a path.
 	HashPaths(path string) ([]string, error)
-	// DecryptName returns the path of an audit.Record.Name.
+	// DecryptName returns the path of an audit.Record.EncryptedPath.
 	DecryptName(name string) (string, error)
 }
 
 // Archive has the copies of closed audit files.
 type Archive interface {
-	// AuditParts returns the copies of all peers and incarnations, sorted by name. Their Read ends with
+	// ArchivedAuditFiles returns the copies of all peers and incarnations, sorted by name. Their Read ends with
 	// ctx. Without an archive there are none.
-	AuditParts(ctx context.Context) ([]audit.Part, error)
+	ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile, error)
 }
 
 // Config has the collaborators of a Search.
 type Config struct {
 	Dir         string // audit log of this peer
-	Link        rpc.Link
-	Members     func() []string // ids of all members, this peer included
+	Transport   rpc.Transport
+	MemberIDs   func() []string // ids of all members, this peer included
 	Replica     *replica.Replica
 	Keys        Keys
 	Archive     Archive
 	Incarnation func() uint64
 	// IsReconciled reports whether this peer has compared its log with the anchor since it started.
 	IsReconciled func() bool
-	// Turns are the turns of searches in the log of this peer. Only searches use them: other requests
+	// Scheduler are the turns of searches in the log of this peer. Only searches use them: other requests
 	// would wait for the disk, too.
-	Turns *timeslice.Turns
+	Scheduler *timeslice.Scheduler
 }
 
-// Search searches the logs of all peers. It is safe for concurrent use.
-type Search struct{ cfg Config }
+// Searcher searches the logs of all peers. It is safe for concurrent use.
+type Searcher struct{ cfg Config }
 
 // New returns a Search.
-func New(cfg Config) *Search { return &Search{cfg} }
+func New(cfg Config) *Searcher { return &Searcher{cfg} }
 
-// source is a directory, or a part of the archive, with the place at which its search continues. The
+// sourceCursor is a directory, or a part of the archive, with the place at which its search continues. The
 // cursor of a search is the list of its unfinished sources.
-type source struct {
+type sourceCursor struct {
 	Peer    string
 	After   uint64 `json:",omitempty"` // last searched record
-	Checked uint64 `json:",omitempty"` // see audit.FindHoles
+	Checked uint64 `json:",omitempty"` // see audit.FindGaps
 
 	// The next fields are set for a part of the archive.
-	Incarnation uint64      `json:",omitempty"`
-	Hole        *audit.Hole `json:",omitempty"` // records to look for
-	Reason      string      `json:",omitempty"` // of the gap, if the archive lacks them
-	Object      string      `json:",omitempty"` // name of the object that After belongs to
+	Incarnation uint64     `json:",omitempty"`
+	Hole        *audit.Gap `json:",omitempty"` // records to look for
+	Reason      string     `json:",omitempty"` // of the gap, if the archive lacks them
+	Object      string     `json:",omitempty"` // name of the object that After belongs to
 }
 
-// result is one page of one source.
-type result struct {
+// sourcePage is one page of one source.
+type sourcePage struct {
 	audit.Page
-	next    source   // where the source continues if all records are used
-	objects []string // for each record of the archive, the name of its object
-	gaps    []types.AuditGap
-	found   []source // parts of the archive that must be searched, too
+	next       sourceCursor // where the source continues if all records are used
+	objects    []string     // for each record of the archive, the name of its object
+	gaps       []types.AuditGap
+	newSources []sourceCursor // parts of the archive that must be searched, too
 }
 
-// request is what one peer asks another.
-type request struct {
+// findRequest is what one peer asks another.
+type findRequest struct {
 	audit.Query
 	Peer    string // id of the peer that is asked
 	Checked uint64
 }
 
-type response struct {
+type findResponse struct {
 	audit.Page
-	Holes       []audit.Hole
+	Holes       []audit.Gap
 	Checked     uint64
 	Unconfirmed bool // the log was not compared with its anchor yet
 }
 
-// Serve makes this peer answer the requests of others.
-func (s *Search) Serve() {
-	rpc.Serve(s.cfg.Link, callFind, func(ctx context.Context, q request) (r response, err error) {
+// RegisterHandlers makes this peer answer the requests of others.
+func (s *Searcher) RegisterHandlers() {
+	rpc.Handle(s.cfg.Transport, rpcFind, func(ctx context.Context, q findRequest) (r findResponse, err error) {
 		if q.Prefix != "" {
 			// After a rotation this peer may use a key that the other one does not have yet. A sealed
 			// peer returns all encrypted names, and the other one selects among them.
@@ -126,8 +126,8 @@ func (s *Search) Serve() {
 		}
 		r.Unconfirmed = !s.cfg.IsReconciled()
 		anchor, _ := s.cfg.Replica.View().Anchor(q.Peer)
-		late := s.cfg.Turns.Take(ctx, "", func() {
-			r.Holes, r.Checked, err = audit.FindHoles(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
+		late := s.cfg.Scheduler.RunSlice(ctx, "", func() {
+			r.Holes, r.Checked, err = audit.FindGaps(s.cfg.Dir, q.Query, anchor.GetCount(), q.Checked)
 			if err == nil && len(r.Holes) == 0 {
 				r.Page, err = audit.Find(ctx, s.cfg.Dir, q.Query)
 			}
@@ -138,9 +138,9 @@ func (s *Search) Serve() {
 
 // Search returns the next page of the result of q. If names is true, the records have the paths of their
 // secrets. Errors: CodeSealed if that or q.Path needs keys, CodeInvalid for a wrong q.Next.
-func (s *Search) Search(ctx context.Context, q types.AuditSearchRequest, names bool) (
-	types.AuditSearchAnswer, error) {
-	answer := types.AuditSearchAnswer{Records: []types.AuditRecord{}, NamesHidden: !names}
+func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, names bool) (
+	types.AuditSearchResponse, error) {
+	answer := types.AuditSearchResponse{Records: []types.AuditRecord{}, NamesHidden: !names}
 	query := audit.Query{Caller: q.Identity, Since: q.Since, Until: q.Until, Prefix: q.Path,
 		Decrypt: s.cfg.Keys.DecryptName}
 	if hashes, err := s.cfg.Keys.HashPaths(q.Path); err != nil && (names || q.Path != "") {
@@ -148,17 +148,17 @@ func (s *Search) Search(ctx context.Context, q types.AuditSearchRequest, names b
 	} else if q.Path != "" {
 		query.Paths = hashes
 	}
-	var sources []source
+	var sources []sourceCursor
 	if q.Next == "" {
-		sources = s.begin(query)
+		sources = s.initialSources(query)
 	} else if json.Unmarshal([]byte(q.Next), &sources) != nil {
 		return answer, secret.Invalid("next", "it is not from the previous answer")
 	}
 	active := min(len(sources), maxSources)
-	results := make([]result, active)
-	var wait sync.WaitGroup
+	results := make([]sourcePage, active)
+	var wg sync.WaitGroup
 	for i, from := range sources[:active] {
-		wait.Go(func() {
+		wg.Go(func() {
 			if from.Hole != nil {
 				results[i] = s.searchArchive(ctx, query, from)
 			} else {
@@ -166,16 +166,16 @@ func (s *Search) Search(ctx context.Context, q types.AuditSearchRequest, names b
 			}
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	if q.Next == "" && s.cfg.Incarnation() > 1 {
-		results = append(results, s.earlierIncarnations(ctx, query, results))
+		results = append(results, s.findEarlierIncarnations(ctx, query, results))
 	}
-	records, next := merge(results)
+	records, next := mergePages(results)
 	for _, r := range results {
 		answer.Gaps = append(answer.Gaps, r.gaps...)
 	}
 	for _, r := range records {
-		show(&answer, query, r)
+		appendRecord(&answer, query, r)
 	}
 	if next = append(next, sources[active:]...); len(next) > 0 {
 		text, err := json.Marshal(next)
@@ -185,50 +185,50 @@ func (s *Search) Search(ctx context.Context, q types.AuditSearchRequest, names b
 	return answer, nil
 }
 
-// begin returns the first sources of a search: the members, and the archived logs of former members.
-func (s *Search) begin(q audit.Query) (sources []source) {
-	members := s.cfg.Members()
+// initialSources returns the first sources of a search: the members, and the archived logs of former members.
+func (s *Searcher) initialSources(q audit.Query) (sources []sourceCursor) {
+	members := s.cfg.MemberIDs()
 	for _, id := range slices.Sorted(slices.Values(members)) {
-		sources = append(sources, source{Peer: id})
+		sources = append(sources, sourceCursor{Peer: id})
 	}
 	for id, anchor := range s.cfg.Replica.View().Anchors() {
 		// A peer goes on answering for a moment after its last anchor.
 		until := time.Unix(0, anchor.Time).Add(time.Minute).UTC()
 		if !slices.Contains(members, id) && q.Overlaps(time.Time{}, until) {
-			hole := audit.Hole{First: 1, Last: anchor.Count, Until: until, Break: true}
-			sources = append(sources, s.archived(id, hole, types.GapRemoved))
+			hole := audit.Gap{First: 1, Last: anchor.Count, Until: until, Break: true}
+			sources = append(sources, s.archiveSource(id, hole, types.GapRemoved))
 		}
 	}
 	return sources
 }
 
-// archived returns the source that looks for a hole in the archive.
-func (s *Search) archived(peer string, hole audit.Hole, reason string) source {
-	return source{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &hole, Reason: reason}
+// archiveSource returns the source that looks for a hole in the archive.
+func (s *Searcher) archiveSource(peer string, hole audit.Gap, reason string) sourceCursor {
+	return sourceCursor{Peer: peer, Incarnation: s.cfg.Incarnation(), Hole: &hole, Reason: reason}
 }
 
 // searchPeer asks a peer for the next page of its directory.
-func (s *Search) searchPeer(ctx context.Context, q audit.Query, from source) result {
+func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCursor) sourcePage {
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	q.After = from.After
-	page, err := response{}, error(rpc.ErrNoAnswer)
-	if slices.Contains(s.cfg.Members(), from.Peer) {
-		ask := request{q, from.Peer, from.Checked}
-		page, err = rpc.Ask[request, response](ctx, s.cfg.Link, from.Peer, callFind, ask)
+	page, err := findResponse{}, error(rpc.ErrNoResponse)
+	if slices.Contains(s.cfg.MemberIDs(), from.Peer) {
+		ask := findRequest{q, from.Peer, from.Checked}
+		page, err = rpc.Call[findRequest, findResponse](ctx, s.cfg.Transport, from.Peer, rpcFind, ask)
 	}
 	if err != nil {
-		rest := audit.Hole{First: from.After + 1, Last: math.MaxUint64, Break: true}
-		return result{Page: audit.Page{End: true}, found: []source{s.archived(from.Peer, rest, types.GapSilent)}}
+		rest := audit.Gap{First: from.After + 1, Last: math.MaxUint64, Break: true}
+		return sourcePage{Page: audit.Page{End: true}, newSources: []sourceCursor{s.archiveSource(from.Peer, rest, types.GapUnreachable)}}
 	}
-	r := result{Page: page.Page,
-		next: source{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked}}
+	r := sourcePage{Page: page.Page,
+		next: sourceCursor{Peer: from.Peer, After: max(from.After, page.Through), Checked: page.Checked}}
 	for _, hole := range page.Holes {
 		reason := types.GapMoved
 		if hole.Break {
 			reason = types.GapLost
 		}
-		r.found = append(r.found, s.archived(from.Peer, hole, reason))
+		r.newSources = append(r.newSources, s.archiveSource(from.Peer, hole, reason))
 	}
 	if page.Unconfirmed && from.Checked == 0 {
 		r.gaps = append(r.gaps, types.AuditGap{Peer: from.Peer, Reason: types.GapUnconfirmed})
@@ -240,13 +240,13 @@ func (s *Search) searchPeer(ctx context.Context, q audit.Query, from source) res
 	return r
 }
 
-// merge returns the records in the order of time, and the sources of the next page. One source may have
+// mergePages returns the records in the order of time, and the sources of the next page. One source may have
 // come further than another. So merge keeps only the records up to the earliest time that an unfinished
 // source has reached. The next page begins with the others.
-func merge(results []result) (records []audit.Record, next []source) {
+func mergePages(results []sourcePage) (records []audit.Record, next []sourceCursor) {
 	var reached []time.Time
 	for _, r := range results {
-		if len(r.found) > 0 { // a new source has reached no time yet
+		if len(r.newSources) > 0 { // a new source has reached no time yet
 			reached = append(reached, time.Time{})
 		} else if !r.End {
 			reached = append(reached, r.At)
@@ -269,7 +269,7 @@ func merge(results []result) (records []audit.Record, next []source) {
 		if !r.End {
 			next = append(next, r.next)
 		}
-		records, next = append(records, r.Records...), append(next, r.found...)
+		records, next = append(records, r.Records...), append(next, r.newSources...)
 	}
 	slices.SortStableFunc(records, func(a, b audit.Record) int {
 		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Peer, b.Peer), cmp.Compare(a.Seq, b.Seq))
@@ -277,28 +277,28 @@ func merge(results []result) (records []audit.Record, next []source) {
 	return slices.Compact(records), next // the archive may have what a directory has
 }
 
-// hashed matches a path that is written as a hash.
-var hashed = regexp.MustCompile(`^[0-9a-f]{16}\.[0-9a-f]{32}$`)
+// hashedPathPattern matches a path that is written as a hash.
+var hashedPathPattern = regexp.MustCompile(`^[0-9a-f]{16}\.[0-9a-f]{32}$`)
 
-// show adds a record to the answer, unless its name does not match after all.
-func show(answer *types.AuditSearchAnswer, q audit.Query, r audit.Record) {
+// appendRecord adds a record to the answer, unless its name does not match after all.
+func appendRecord(answer *types.AuditSearchResponse, q audit.Query, r audit.Record) {
 	name := ""
 	switch {
-	case r.Name != "" && (q.Prefix != "" || !answer.NamesHidden):
-		path, err := q.Decrypt(r.Name)
+	case r.EncryptedPath != "" && (q.Prefix != "" || !answer.NamesHidden):
+		path, err := q.Decrypt(r.EncryptedPath)
 		if err != nil {
 			answer.Gaps = append(answer.Gaps, types.AuditGap{Peer: r.Peer, Reason: types.GapName,
 				First: r.Seq, Last: r.Seq, From: r.Time, Until: r.Time})
-		} else if q.Prefix != "" && !q.Covers(path) && !r.IsSeries() {
+		} else if q.Prefix != "" && !q.MatchesPrefix(path) && !r.IsSeries() {
 			return
 		}
 		if !answer.NamesHidden {
 			name = path
 		}
-	case strings.HasPrefix(r.Op, "secret.") && !hashed.MatchString(r.Path): // written in the clear
+	case strings.HasPrefix(r.Op, "secret.") && !hashedPathPattern.MatchString(r.Path): // written in the clear
 		name = r.Path
 	}
 	answer.Records = append(answer.Records, types.AuditRecord{Seq: r.Seq, Time: r.Time, Peer: r.Peer,
-		Request: r.Request, Caller: r.Caller, Op: r.Op, Phase: r.Phase, Path: r.Path, Name: name, Decision: r.Decision,
-		By: r.By, Result: r.Result, Version: r.Version, Index: r.Index, Detail: r.Detail, Count: r.Count})
+		Request: r.RequestID, Caller: r.Caller, Op: r.Op, Phase: r.Phase, Path: r.Path, Name: name, Decision: r.Decision,
+		AllowedBy: r.GrantedBy, Result: r.Result, Version: r.Version, Index: r.Index, Detail: r.Detail, Count: r.Count})
 }

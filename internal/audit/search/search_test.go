@@ -17,26 +17,26 @@ import (
 	"github.com/spike-ha/spike-ha/internal/timeslice"
 )
 
-// links connects peers within the test. Peers in down do not answer.
-type links struct {
+// fakeNetwork connects peers within the test. Peers in down do not answer.
+type fakeNetwork struct {
 	mu       sync.Mutex // guards the fields below
 	handlers map[string]func(context.Context, []byte) ([]byte, error)
 	down     map[string]bool
 }
 
-// link is the connection of one peer to the others.
-type link struct {
-	*links
+// fakeLink is the connection of one peer to the others.
+type fakeLink struct {
+	*fakeNetwork
 	id string
 }
 
-func (l link) Handle(kind string, h func(context.Context, []byte) ([]byte, error)) {
+func (l fakeLink) Handle(kind string, h func(context.Context, []byte) ([]byte, error)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.handlers[l.id+" "+kind] = h
 }
 
-func (l link) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
+func (l fakeLink) Call(ctx context.Context, to, kind string, payload []byte) ([]byte, error) {
 	l.mu.Lock()
 	h, down := l.handlers[to+" "+kind], l.down[to]
 	l.mu.Unlock()
@@ -50,11 +50,11 @@ func (l link) Call(ctx context.Context, to, kind string, payload []byte) ([]byte
 // says which peers did not answer.
 func TestSearch(t *testing.T) {
 	t.Parallel()
-	net := &links{handlers: map[string]func(context.Context, []byte) ([]byte, error){}, down: map[string]bool{}}
+	net := &fakeNetwork{handlers: map[string]func(context.Context, []byte) ([]byte, error){}, down: map[string]bool{}}
 	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	members := []string{"a", "b", "c"}
-	var asked *search.Search
-	var searches timeslice.Turns
+	var asked *search.Searcher
+	var searches timeslice.Scheduler
 	want := 0
 	for i, id := range members {
 		dir, tick := t.TempDir(), start
@@ -68,22 +68,22 @@ func TestSearch(t *testing.T) {
 			if n%2 == 0 {
 				path = "new of " + id
 			}
-			if err := log.Append(audit.Record{Op: "secret.get", Path: path, Request: fmt.Sprint(id, n)}, false); err != nil {
+			if err := log.Append(audit.Record{Op: "secret.get", Path: path, RequestID: fmt.Sprint(id, n)}, false); err != nil {
 				t.Fatal(err)
 			}
 			want++
 		}
-		s := search.New(search.Config{Dir: dir, Link: link{net, id}, Members: func() []string { return members },
-			Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Turns: &searches,
-			Keys: keys{hashes: []string{"old", "new of " + id}}, Archive: new(archive),
+		s := search.New(search.Config{Dir: dir, Transport: fakeLink{net, id}, MemberIDs: func() []string { return members },
+			Replica: replica.New(nil, fsm.New(fsm.Options{}), time.Now), Scheduler: &searches,
+			Keys: fakeKeys{hashes: []string{"old", "new of " + id}}, Archive: new(fakeArchive),
 			Incarnation: func() uint64 { return 1 }, IsReconciled: func() bool { return true }})
-		s.Serve()
+		s.RegisterHandlers()
 		if asked == nil {
 			asked = s
 		}
 	}
 	all := func(q types.AuditSearchRequest) (records []types.AuditRecord, gaps []types.AuditGap) {
-		return collect(t, t.Context(), asked, q, false)
+		return collectPages(t, t.Context(), asked, q, false)
 	}
 	records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start})
 	once := map[string]bool{}
@@ -96,10 +96,10 @@ func TestSearch(t *testing.T) {
 	if !slices.IsSortedFunc(records, func(x, y types.AuditRecord) int { return x.Time.Compare(y.Time) }) {
 		t.Error("the records are not in the order of time")
 	}
-	err := searches.Take(t.Context(), "", func() { // another one is under way
+	err := searches.RunSlice(t.Context(), "", func() { // another one is under way
 		short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
-		records, gaps := collect(t, short, asked, types.AuditSearchRequest{Path: "a/b", Since: start}, false)
+		records, gaps := collectPages(t, short, asked, types.AuditSearchRequest{Path: "a/b", Since: start}, false)
 		if len(records) > 0 || len(gaps) != len(members) {
 			t.Errorf("it took no turn: %d records, %v", len(records), gaps)
 		}
@@ -110,7 +110,7 @@ func TestSearch(t *testing.T) {
 	net.mu.Lock()
 	net.down["b"] = true
 	net.mu.Unlock()
-	if records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 || len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapSilent {
+	if records, gaps := all(types.AuditSearchRequest{Path: "a/b", Since: start}); len(records) != want-700 || len(gaps) != 1 || gaps[0].Peer != "b" || gaps[0].Reason != types.GapUnreachable {
 		t.Errorf("%d records without a peer, %v", len(records), gaps)
 	}
 }

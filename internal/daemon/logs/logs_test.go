@@ -8,7 +8,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/daemon/logs"
 )
 
-func TestLogs(t *testing.T) {
+func TestLoggerWritesJSONAtLevel(t *testing.T) {
 	t.Parallel()
 	var out strings.Builder
 	log, err := logs.New(&out, "info")

@@ -6,9 +6,9 @@ import (
 	"strconv"
 )
 
-// Wrong returns an error about the value of a setting, which is a flag and one or more environment
+// InvalidFlag returns an error about the value of a setting, which is a flag and one or more environment
 // variables. It says why the value cannot be used, and gives an example of one that can.
-func Wrong(flag, env, value, example string, why error) error {
+func InvalidFlag(flag, env, value, example string, why error) error {
 	if value == "" {
 		value = "no value"
 	} else {

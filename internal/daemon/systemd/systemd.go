@@ -10,17 +10,17 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 )
 
-// lookEvery is the longest time between two looks at the state.
-const lookEvery = 2 * time.Second
+// statusInterval is the longest time between two looks at the state.
+const statusInterval = 2 * time.Second
 
-// Attend says that the process is up, and keeps its state and its watchdog up to date until ctx
+// RunNotifier says that the process is up, and keeps its state and its watchdog up to date until ctx
 // ends. Then it says that the process stops. When alive returns an error, the watchdog hears
 // nothing, and systemd starts the process again. state returns a few words for "systemctl status".
-func Attend(ctx context.Context, alive func() error, state func() string) {
+func RunNotifier(ctx context.Context, alive func() error, state func() string) {
 	if up, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil || !up {
 		return
 	}
-	every, watchdog := lookEvery, false
+	every, watchdog := statusInterval, false
 	if limit, err := daemon.SdWatchdogEnabled(false); err == nil && limit > 0 {
 		every, watchdog = min(every, limit/3), true
 	}

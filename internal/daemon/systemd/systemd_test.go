@@ -43,7 +43,7 @@ func listen(t *testing.T) (wait func(want string) []string) {
 	}
 }
 
-func TestSystemdHearsHowTheProcessIs(t *testing.T) {
+func TestNotifierReportsStatusAndWatchdog(t *testing.T) {
 	wait := listen(t)
 	t.Setenv("WATCHDOG_USEC", "60000")
 	stuck := errors.New("stuck")
@@ -60,7 +60,7 @@ func TestSystemdHearsHowTheProcessIs(t *testing.T) {
 	var state atomic.Value
 	state.Store("sealed")
 	go func() {
-		systemd.Attend(ctx, alive, func() string { return state.Load().(string) })
+		systemd.RunNotifier(ctx, alive, func() string { return state.Load().(string) })
 		close(ended)
 	}()
 	wait("READY=1")
@@ -81,7 +81,7 @@ func TestSystemdHearsHowTheProcessIs(t *testing.T) {
 	}
 }
 
-func TestWithoutSystemdItDoesNothing(t *testing.T) {
+func TestNotifierDoesNothingWithoutSystemd(t *testing.T) {
 	t.Setenv("NOTIFY_SOCKET", "")
-	systemd.Attend(t.Context(), func() error { return nil }, func() string { return "" })
+	systemd.RunNotifier(t.Context(), func() error { return nil }, func() string { return "" })
 }

@@ -9,13 +9,13 @@ import (
 	"testing"
 )
 
-// Check runs an operation once on a good disk, and then once more for each of its fsyncs, which
+// CheckFsyncs runs an operation once on a good disk, and then once more for each of its fsyncs, which
 // fails in that run. The operation must then fail, too.
 //
 // For each run, prepare gets a new directory and returns the operation. On the good disk, the
 // operation must pass the files in want to fsync, in that order. They are patterns of
 // filepath.Match, relative to the directory. Only the operation's own goroutine is observed.
-func Check(t *testing.T, prepare func(dir string) (operation func() error), want ...string) {
+func CheckFsyncs(t *testing.T, prepare func(dir string) (operation func() error), want ...string) {
 	t.Helper()
 	for failing := -1; failing < len(want); failing++ {
 		dir, err := filepath.EvalSymlinks(t.TempDir())
@@ -23,7 +23,7 @@ func Check(t *testing.T, prepare func(dir string) (operation func() error), want
 			t.Fatal(err)
 		}
 		var synced []string
-		err = intercept(t, prepare(dir), func(file string) (fails bool) {
+		err = interceptFsync(t, prepare(dir), func(file string) (fails bool) {
 			name, _ := filepath.Rel(dir, file) // both are absolute
 			synced = append(synced, name)
 			return len(synced)-1 == failing

@@ -10,14 +10,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// call and verdict are struct seccomp_notif and struct seccomp_notif_resp of seccomp_unotify(2).
+// seccompNotif and verdict are struct seccomp_notif and struct seccomp_notif_resp of seccomp_unotify(2).
 type (
-	call struct {
+	seccompNotif struct {
 		id   uint64
 		_    [3]uint64
 		args [6]uint64
 	}
-	verdict struct {
+	seccompResponse struct {
 		id    uint64
 		_     int64
 		errno int32
@@ -25,15 +25,15 @@ type (
 	}
 )
 
-// intercept runs operation on a thread of its own, and asks decide about each fsync of that thread.
-func intercept(t *testing.T, operation func() error, decide func(file string) (fails bool)) error {
+// interceptFsync runs operation on a thread of its own, and asks decide about each fsync of that thread.
+func interceptFsync(t *testing.T, operation func() error, decide func(file string) (fails bool)) error {
 	t.Helper()
 	var calls int
 	listening, result := make(chan error), make(chan error, 1)
 	go func() {
 		runtime.LockOSThread() // never unlocked, so that no other goroutine gets the filter
 		var err error
-		calls, err = listen()
+		calls, err = installSeccompFilter()
 		if listening <- err; err == nil {
 			result <- operation()
 		}
@@ -44,7 +44,7 @@ func intercept(t *testing.T, operation func() error, decide func(file string) (f
 	defer unix.Close(calls)
 	for len(result) == 0 {
 		waiting := []unix.PollFd{{Fd: int32(calls), Events: unix.POLLIN}}
-		var c call
+		var c seccompNotif
 		if _, err := unix.Poll(waiting, 1); err != nil || waiting[0].Revents&unix.POLLIN == 0 ||
 			ioctl(calls, unix.SECCOMP_IOCTL_NOTIF_RECV, unsafe.Pointer(&c)) != nil {
 			continue // no call waits; one that a signal has interrupted comes again
@@ -53,7 +53,7 @@ func intercept(t *testing.T, operation func() error, decide func(file string) (f
 		if err != nil {
 			t.Fatal(err)
 		}
-		v := verdict{id: c.id}
+		v := seccompResponse{id: c.id}
 		if decide(file) {
 			v.errno = -int32(unix.EIO)
 		}
@@ -64,9 +64,9 @@ func intercept(t *testing.T, operation func() error, decide func(file string) (f
 	return <-result
 }
 
-// listen makes each fsync of this thread wait for a verdict. It returns the descriptor on which the
+// installSeccompFilter makes each fsync of this thread wait for a verdict. It returns the descriptor on which the
 // calls arrive. No signal interrupts a call that was received, so each one is decided once.
-func listen() (int, error) {
+func installSeccompFilter() (int, error) {
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}, // the number of the system call
 		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_FSYNC, Jf: 1},

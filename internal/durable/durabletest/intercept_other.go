@@ -4,7 +4,7 @@ package durabletest
 
 import "testing"
 
-func intercept(t *testing.T, _ func() error, _ func(file string) (fails bool)) error {
+func interceptFsync(t *testing.T, _ func() error, _ func(file string) (fails bool)) error {
 	t.Skip("NOT TESTED: only Linux reports the calls of fsync")
 	return nil
 }

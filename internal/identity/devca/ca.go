@@ -25,7 +25,7 @@ import (
 )
 
 const (
-	caLife = 365 * 24 * time.Hour
+	caLifetime = 365 * 24 * time.Hour
 	// backdate lets a peer whose clock is slightly behind accept a new certificate.
 	backdate = 30 * time.Second
 )
@@ -62,7 +62,7 @@ func newCA(td spiffeid.TrustDomain) (*ca, error) {
 		return nil, fmt.Errorf("devca: %w", err)
 	}
 	now := time.Now()
-	serial, err := serialNumber()
+	serial, err := newSerialNumber()
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func newCA(td spiffeid.TrustDomain) (*ca, error) {
 		Subject:               pkix.Name{Organization: []string{identity.DevelopmentAuthority}, CommonName: td.Name()},
 		URIs:                  []*url.URL{td.ID().URL()},
 		NotBefore:             now.Add(-backdate),
-		NotAfter:              now.Add(caLife),
+		NotAfter:              now.Add(caLifetime),
 		IsCA:                  true,
 		BasicConstraintsValid: true,
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
@@ -94,7 +94,7 @@ func (c *ca) issue(id spiffeid.ID, now time.Time, ttl time.Duration) (*x509svid.
 	if err != nil {
 		return nil, fmt.Errorf("devca: %w", err)
 	}
-	serial, err := serialNumber()
+	serial, err := newSerialNumber()
 	if err != nil {
 		return nil, err
 	}
@@ -171,7 +171,7 @@ func parseCA(data []byte, td spiffeid.TrustDomain, file string) (*ca, error) {
 	return &ca{key: key, cert: cert}, nil
 }
 
-func serialNumber() (*big.Int, error) {
+func newSerialNumber() (*big.Int, error) {
 	n, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 120))
 	if err != nil {
 		return nil, fmt.Errorf("devca: %w", err)

@@ -60,12 +60,12 @@ type Authority struct {
 	log    *slog.Logger
 	caFile string
 
-	mu      sync.Mutex // guards the fields below
-	closed  bool
-	paused  bool                // the sockets are gone, until Resume
-	workers map[string]*worker  // by SPIFFE path
-	ca      *ca                 // signs new SVIDs
-	retired []*x509.Certificate // certificates of earlier authorities that are still trusted
+	mu            sync.Mutex // guards the fields below
+	closed        bool
+	paused        bool                     // the sockets are gone, until Resume
+	servers       map[string]*socketServer // by SPIFFE path
+	ca            *ca                      // signs new SVIDs
+	previousRoots []*x509.Certificate      // certificates of earlier authorities that are still trusted
 }
 
 // Serve starts an authority. It runs until ctx ends or Close is called. It serves no identity
@@ -84,7 +84,7 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 	if o.Logger == nil {
 		o.Logger = slog.Default()
 	}
-	dir, err := privateDir(o.Dir)
+	dir, err := ensurePrivateDir(o.Dir)
 	if err != nil {
 		return nil, err
 	}
@@ -92,14 +92,14 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &Authority{dir: dir, domain: td, ttl: o.TTL, log: o.Logger, caFile: o.CAFile, ca: authority, workers: make(map[string]*worker)}
+	a := &Authority{dir: dir, domain: td, ttl: o.TTL, log: o.Logger, caFile: o.CAFile, ca: authority, servers: make(map[string]*socketServer)}
 	context.AfterFunc(ctx, a.Close)
 	a.log.Warn(Warning, "trust_domain", td.Name(), "dir", dir)
 	return a, nil
 }
 
-// privateDir creates dir, and fails if other users may enter it.
-func privateDir(dir string) (string, error) {
+// ensurePrivateDir creates dir, and fails if other users may enter it.
+func ensurePrivateDir(dir string) (string, error) {
 	if dir == "" {
 		return "", errors.New("devca: no directory given for the sockets")
 	}
@@ -136,24 +136,24 @@ func (a *Authority) Add(path string) (socketURL string, err error) {
 	if a.closed {
 		return "", errors.New("devca: the authority is closed")
 	}
-	if w, ok := a.workers[path]; ok {
+	if w, ok := a.servers[path]; ok {
 		return w.url, nil
 	}
 	if a.paused {
 		return "", errors.New("devca: the authority is paused")
 	}
-	w, err := startWorker(a, id, a.ca, a.roots())
+	w, err := startSocketServer(a, id, a.ca, a.roots())
 	if err != nil {
 		return "", err
 	}
-	a.workers[path] = w
+	a.servers[path] = w
 	a.log.Info("devca serves an identity without attesting it", "spiffe_id", id.String(), "socket", w.url)
 	return w.url, nil
 }
 
-// Entries changes what the process at the socket of path gets, as registration entries do at a
+// SetEntries changes what the process at the socket of path gets, as registration entries do at a
 // SPIRE agent: an SVID for each of these paths, in this order. Without any, it is refused.
-func (a *Authority) Entries(path string, paths ...string) error {
+func (a *Authority) SetEntries(path string, paths ...string) error {
 	var ids []spiffeid.ID
 	for _, p := range paths {
 		id, err := spiffeid.FromPath(a.domain, p)
@@ -163,7 +163,7 @@ func (a *Authority) Entries(path string, paths ...string) error {
 		ids = append(ids, id)
 	}
 	a.mu.Lock()
-	w, ok := a.workers[path]
+	w, ok := a.servers[path]
 	a.mu.Unlock()
 	if !ok {
 		return fmt.Errorf("devca: no identity %q is served here", path)
@@ -177,7 +177,7 @@ func (a *Authority) Entries(path string, paths ...string) error {
 // Rotate replaces the SVID of an identity now, on all its streams.
 func (a *Authority) Rotate(path string) error {
 	a.mu.Lock()
-	w, ok := a.workers[path]
+	w, ok := a.servers[path]
 	a.mu.Unlock()
 	if !ok {
 		return fmt.Errorf("devca: no identity %q is served here", path)
@@ -199,7 +199,7 @@ func (a *Authority) RotateAuthority() error {
 		}
 	}
 	a.mu.Lock()
-	a.retired = append(a.retired, a.ca.cert)
+	a.previousRoots = append(a.previousRoots, a.ca.cert)
 	a.ca = next
 	a.mu.Unlock()
 	return a.renewAll()
@@ -209,14 +209,14 @@ func (a *Authority) RotateAuthority() error {
 // SVIDs that they signed as soon as it has the new bundle.
 func (a *Authority) RetireAuthorities() error {
 	a.mu.Lock()
-	a.retired = nil
+	a.previousRoots = nil
 	a.mu.Unlock()
 	return a.renewAll()
 }
 
 func (a *Authority) renewAll() error {
 	a.mu.Lock()
-	workers := slices.Collect(maps.Values(a.workers))
+	workers := slices.Collect(maps.Values(a.servers))
 	a.mu.Unlock()
 	var errs []error
 	for _, w := range workers {
@@ -227,7 +227,7 @@ func (a *Authority) renewAll() error {
 
 // roots returns the certificates of the trusted authorities. The caller holds the lock.
 func (a *Authority) roots() []*x509.Certificate {
-	return append([]*x509.Certificate{a.ca.cert}, a.retired...)
+	return append([]*x509.Certificate{a.ca.cert}, a.previousRoots...)
 }
 
 func (a *Authority) signer() (*ca, []*x509.Certificate) {
@@ -263,7 +263,7 @@ func (a *Authority) Pause() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.paused = true
-	for _, w := range a.workers {
+	for _, w := range a.servers {
 		w.stop()
 	}
 }
@@ -276,15 +276,15 @@ func (a *Authority) Resume() error {
 	if !a.paused || a.closed {
 		return nil
 	}
-	for path, w := range a.workers {
-		if !w.stopped() {
+	for path, w := range a.servers {
+		if !w.isStopped() {
 			continue // an earlier call has already resumed it
 		}
-		next, err := startWorker(a, w.id, a.ca, a.roots())
+		next, err := startSocketServer(a, w.id, a.ca, a.roots())
 		if err != nil {
 			return err
 		}
-		a.workers[path] = next
+		a.servers[path] = next
 	}
 	a.paused = false
 	return nil
@@ -293,8 +293,8 @@ func (a *Authority) Resume() error {
 // Close ends every stream and removes the sockets. It is idempotent.
 func (a *Authority) Close() {
 	a.mu.Lock()
-	workers := a.workers
-	a.workers, a.closed = make(map[string]*worker), true
+	workers := a.servers
+	a.servers, a.closed = make(map[string]*socketServer), true
 	a.mu.Unlock()
 	for _, w := range workers {
 		w.stop()

@@ -25,7 +25,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/identity/devca"
 )
 
-var quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
+var discardLogger = slog.New(slog.NewTextHandler(io.Discard, nil))
 
 func shortDir(t *testing.T) string {
 	t.Helper()
@@ -49,7 +49,7 @@ func serve(t *testing.T, o devca.Options) *devca.Authority {
 func TestAddIsIdempotentAndPrivate(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(shortDir(t), "s")
-	a := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: quiet})
+	a := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
 	one, err := a.Add("/spike/nexus/nexus-1")
 	if err != nil {
@@ -70,7 +70,7 @@ func TestAddIsIdempotentAndPrivate(t *testing.T) {
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm() != 0o700 {
 		t.Fatalf("directory: %v, %v", info.Mode(), err)
 	}
-	second := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: quiet})
+	second := serve(t, devca.Options{Dir: dir, TrustDomain: "spike.ist", Logger: discardLogger})
 	if _, err := second.Add("/spike/nexus/nexus-1"); err == nil || !strings.Contains(err.Error(), "another authority") {
 		t.Fatalf("a second authority took the socket over: %v", err)
 	}
@@ -100,12 +100,12 @@ func TestBadInput(t *testing.T) {
 		"life of 1 ms":    {Dir: shortDir(t), TrustDomain: "spike.ist", TTL: time.Millisecond},
 		"authority file?": {Dir: shortDir(t), TrustDomain: "spike.ist", CAFile: "/dev/null"},
 	} {
-		o.Logger = quiet
+		o.Logger = discardLogger
 		if _, err := devca.Serve(t.Context(), o); err == nil {
 			t.Errorf("%s: accepted", name)
 		}
 	}
-	a := serve(t, devca.Options{Dir: long, TrustDomain: "spike.ist", Logger: quiet})
+	a := serve(t, devca.Options{Dir: long, TrustDomain: "spike.ist", Logger: discardLogger})
 	if _, err := a.Add("/spike/nexus/n"); err == nil || !strings.Contains(err.Error(), "shorter directory") {
 		t.Errorf("long socket path: %v", err)
 	}
@@ -132,7 +132,7 @@ func TestWarnsLoudly(t *testing.T) {
 func TestAuthorityFileSurvives(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
-	o := devca.Options{Dir: filepath.Join(dir, "s"), TrustDomain: "spike.ist", CAFile: filepath.Join(dir, "ca.pem"), Logger: quiet}
+	o := devca.Options{Dir: filepath.Join(dir, "s"), TrustDomain: "spike.ist", CAFile: filepath.Join(dir, "ca.pem"), Logger: discardLogger}
 	first := serve(t, o)
 	svid, err := first.Issue("/workload/web", time.Hour)
 	if err != nil {
@@ -157,7 +157,7 @@ func TestAuthorityFileSurvives(t *testing.T) {
 func TestRotationOfTheAuthority(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
-	o := devca.Options{Dir: filepath.Join(dir, "s"), TrustDomain: "spike.ist", CAFile: filepath.Join(dir, "ca.pem"), Logger: quiet}
+	o := devca.Options{Dir: filepath.Join(dir, "s"), TrustDomain: "spike.ist", CAFile: filepath.Join(dir, "ca.pem"), Logger: discardLogger}
 	a := serve(t, o)
 	issue := func() []*x509.Certificate {
 		svid, err := a.Issue("/workload/web", time.Hour)
@@ -193,7 +193,7 @@ func TestRotationOfTheAuthority(t *testing.T) {
 
 func TestWorkloadAPI(t *testing.T) {
 	t.Parallel()
-	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: quiet})
+	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
 	socket, err := a.Add("/workload/web")
 	if err != nil {
@@ -237,7 +237,7 @@ func TestWorkloadAPI(t *testing.T) {
 
 func TestPause(t *testing.T) {
 	t.Parallel()
-	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: quiet})
+	a := serve(t, devca.Options{Dir: shortDir(t), TrustDomain: "spike.ist", Logger: discardLogger})
 	defer a.Close()
 	socket, err := a.Add("/workload/web")
 	if err != nil {

@@ -15,9 +15,9 @@ import (
 	"time"
 )
 
-// StopPatience is how long a process may take to stop after a request. It is slightly longer than a
+// StopTimeout is how long a process may take to stop after a request. It is slightly longer than a
 // peer's own limit.
-const StopPatience = 18 * time.Second
+const StopTimeout = 18 * time.Second
 
 // ErrNotRunning is wrapped by the error of a call that needs a running process.
 var ErrNotRunning = errors.New("does not run")
@@ -50,22 +50,22 @@ type Child struct {
 	Args          []string
 	// Env is added to this process's own environment, which is used without the variables of SPIKE
 	// and SPIFFE.
-	Env     []string
-	LogFile string // file to which both outputs are appended
-	Spawner *Spawner
-	Changed func() // called after each start and each end, unless nil
+	Env      []string
+	LogFile  string // file to which both outputs are appended
+	Spawner  *Spawner
+	OnChange func() // called after each start and each end, unless nil
 	// Called when the process ended without a request, unless nil.
-	Died func(c *Child, how string)
+	OnUnexpectedExit func(c *Child, how string)
 
-	mu     sync.Mutex // guards the fields below
-	cmd    *exec.Cmd  // nil while the process does not run
-	start  string
-	ended  chan struct{} // closed when cmd has ended
-	asked  State         // state after the next end; Died unless the end was requested
-	state  State
-	detail string
+	mu             sync.Mutex // guards the fields below
+	cmd            *exec.Cmd  // nil while the process does not run
+	startTime      string
+	exited         chan struct{} // closed when cmd has ended
+	stateAfterExit State         // state after the next end; Died unless the end was requested
+	state          State
+	detail         string
 
-	still sync.RWMutex // held by KillAnd, and for reading by Start
+	startMu sync.RWMutex // held by KillAndRun, and for reading by Start
 }
 
 // Info returns the current state of the process.
@@ -79,37 +79,37 @@ func (c *Child) Info() Info {
 	return p
 }
 
-// Running returns the process id, and the start time that StartTime returned at the start. ok is
+// PID returns the process id, and the start time that StartTime returned at the start. ok is
 // false when the process does not run.
-func (c *Child) Running() (pid int, start string, ok bool) {
+func (c *Child) PID() (pid int, start string, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cmd == nil {
 		return 0, "", false
 	}
-	return c.cmd.Process.Pid, c.start, true
+	return c.cmd.Process.Pid, c.startTime, true
 }
 
-// Ending reports whether the process still runs although its end was requested. A killed process
+// IsStopping reports whether the process still runs although its end was requested. A killed process
 // can wait for a disk that hangs.
-func (c *Child) Ending() bool {
+func (c *Child) IsStopping() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.cmd != nil && c.asked != Died
+	return c.cmd != nil && c.stateAfterExit != Died
 }
 
 // Start starts the process.
 func (c *Child) Start() error {
-	c.still.RLock()
-	defer c.still.RUnlock()
+	c.startMu.RLock()
+	defer c.startMu.RUnlock()
 	c.mu.Lock()
 	cmd, err := c.launch()
 	c.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	c.tell()
-	go c.await(cmd)
+	c.notifyChange()
+	go c.waitForExit(cmd)
 	return nil
 }
 
@@ -126,59 +126,59 @@ func (c *Child) launch() (*exec.Cmd, error) {
 	cmd := exec.Command(c.Binary, c.Args...)
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Env = append(CleanEnvironment(), c.Env...)
-	cmd.SysProcAttr = attributes()
+	cmd.SysProcAttr = sysProcAttr()
 	if err := c.Spawner.Do(cmd.Start); err != nil {
 		return nil, fmt.Errorf("%s cannot be started: %w", c.Name, err)
 	}
-	c.cmd, c.start, c.ended = cmd, StartTime(cmd.Process.Pid), make(chan struct{})
-	c.asked, c.state, c.detail = Died, Running, ""
+	c.cmd, c.startTime, c.exited = cmd, StartTime(cmd.Process.Pid), make(chan struct{})
+	c.stateAfterExit, c.state, c.detail = Died, Running, ""
 	return cmd, nil
 }
 
-func (c *Child) tell() {
-	if c.Changed != nil {
-		c.Changed()
+func (c *Child) notifyChange() {
+	if c.OnChange != nil {
+		c.OnChange()
 	}
 }
 
-// await waits until the process has ended, records the result, and calls Changed and Died.
-func (c *Child) await(cmd *exec.Cmd) {
+// waitForExit waits until the process has ended, records the result, and calls OnChange and Died.
+func (c *Child) waitForExit(cmd *exec.Cmd) {
 	how := "exit status 0"
 	if err := cmd.Wait(); err != nil {
 		how = err.Error()
 	}
 	c.mu.Lock()
-	c.cmd, c.state, c.detail = nil, c.asked, how
-	unasked, ended := c.state == Died, c.ended
+	c.cmd, c.state, c.detail = nil, c.stateAfterExit, how
+	unasked, ended := c.state == Died, c.exited
 	c.mu.Unlock()
-	c.tell()
-	if unasked && c.Died != nil {
-		c.Died(c, how)
+	c.notifyChange()
+	if unasked && c.OnUnexpectedExit != nil {
+		c.OnUnexpectedExit(c, how)
 	}
 	close(ended)
 }
 
-// signal sends s to end the process, whose state is then as. It returns a channel that is closed when
+// signalExit sends s to end the process, whose state is then as. It returns a channel that is closed when
 // the process has ended, or nil when it does not run.
-func (c *Child) signal(s syscall.Signal, as State) <-chan struct{} {
+func (c *Child) signalExit(s syscall.Signal, as State) <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cmd == nil {
 		return nil
 	}
-	c.asked = as
+	c.stateAfterExit = as
 	// An error means that the process has just ended, and ended will be closed soon.
 	c.cmd.Process.Signal(s)
-	return c.ended
+	return c.exited
 }
 
 // Freeze stops the process with SIGSTOP. Thaw continues it.
-func (c *Child) Freeze() error { return c.send(syscall.SIGSTOP) }
+func (c *Child) Freeze() error { return c.sendSignal(syscall.SIGSTOP) }
 
 // Thaw continues a process after Freeze.
-func (c *Child) Thaw() error { return c.send(syscall.SIGCONT) }
+func (c *Child) Thaw() error { return c.sendSignal(syscall.SIGCONT) }
 
-func (c *Child) send(s syscall.Signal) error {
+func (c *Child) sendSignal(s syscall.Signal) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.cmd == nil {
@@ -187,9 +187,9 @@ func (c *Child) send(s syscall.Signal) error {
 	return c.cmd.Process.Signal(s)
 }
 
-// Stop asks the process to end. It kills the process after StopPatience, or when hurry is closed.
+// Stop asks the process to end. It kills the process after StopTimeout, or when hurry is closed.
 func (c *Child) Stop(hurry <-chan struct{}) error {
-	ended := c.signal(syscall.SIGTERM, Stopped)
+	ended := c.signalExit(syscall.SIGTERM, Stopped)
 	if ended == nil {
 		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
@@ -197,15 +197,15 @@ func (c *Child) Stop(hurry <-chan struct{}) error {
 	case <-ended:
 		return nil
 	case <-hurry:
-	case <-time.After(StopPatience):
+	case <-time.After(StopTimeout):
 	}
-	c.signal(syscall.SIGKILL, Killed) // the process may have ended by now
+	c.signalExit(syscall.SIGKILL, Killed) // the process may have ended by now
 	return c.awaitKill(ended)
 }
 
 // Kill ends the process at once.
 func (c *Child) Kill() error {
-	ended := c.signal(syscall.SIGKILL, Killed)
+	ended := c.signalExit(syscall.SIGKILL, Killed)
 	if ended == nil {
 		return fmt.Errorf("%s %w", c.Name, ErrNotRunning)
 	}
@@ -216,23 +216,23 @@ func (c *Child) awaitKill(ended <-chan struct{}) error {
 	select {
 	case <-ended:
 		return nil
-	case <-time.After(StopPatience):
+	case <-time.After(StopTimeout):
 		return fmt.Errorf("%s cannot be killed", c.Name)
 	}
 }
 
-// KillAnd kills the process if it runs, and then calls do. Start waits until do has returned.
-func (c *Child) KillAnd(do func() error) error {
-	c.still.Lock()
-	defer c.still.Unlock()
+// KillAndRun kills the process if it runs, and then calls do. Start waits until do has returned.
+func (c *Child) KillAndRun(do func() error) error {
+	c.startMu.Lock()
+	defer c.startMu.Unlock()
 	if err := c.Kill(); err != nil && !errors.Is(err, ErrNotRunning) {
 		return err
 	}
 	return do()
 }
 
-// LastWords returns the last line of the log. After an unexpected end, it usually has the reason.
-func (c *Child) LastWords() string {
+// LastLogLine returns the last line of the log. After an unexpected end, it usually has the reason.
+func (c *Child) LastLogLine() string {
 	file, err := os.Open(c.LogFile)
 	if err != nil {
 		return ""

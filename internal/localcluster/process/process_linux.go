@@ -8,9 +8,9 @@ import (
 	"syscall"
 )
 
-// attributes returns two settings for a child. Ctrl-C in the terminal does not reach it, because
+// sysProcAttr returns two settings for a child. Ctrl-C in the terminal does not reach it, because
 // the parent stops its children in order. It ends when the parent dies.
-func attributes() *syscall.SysProcAttr {
+func sysProcAttr() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
 }
 

@@ -10,8 +10,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
-// Start waits while KillAnd works on the files of a process.
-func TestKillAnd(t *testing.T) {
+// Start waits while KillAndRun works on the files of a process.
+func TestKillAndRunBlocksRestart(t *testing.T) {
 	t.Parallel()
 	spawner := process.NewSpawner()
 	t.Cleanup(spawner.Close)
@@ -23,8 +23,8 @@ func TestKillAnd(t *testing.T) {
 		}
 		var done atomic.Bool
 		started := make(chan error)
-		if err := c.KillAnd(func() error {
-			if _, _, runs := c.Running(); runs {
+		if err := c.KillAndRun(func() error {
+			if _, _, runs := c.PID(); runs {
 				t.Error("it runs still")
 			}
 			begun := make(chan bool)
@@ -45,11 +45,11 @@ func TestKillAnd(t *testing.T) {
 		if err := <-started; err != nil {
 			t.Fatal(err)
 		}
-		if err := c.KillAnd(func() error { return nil }); err != nil {
+		if err := c.KillAndRun(func() error { return nil }); err != nil {
 			t.Fatal(err)
 		}
-		// KillAnd also works for a process that does not run.
-		if err := c.KillAnd(func() error { return nil }); err != nil {
+		// KillAndRun also works for a process that does not run.
+		if err := c.KillAndRun(func() error { return nil }); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -62,8 +62,8 @@ func TestStopWhileTheProcessEnds(t *testing.T) {
 	t.Cleanup(spawner.Close)
 	hurry := make(chan struct{})
 	c := &process.Child{Name: "sleep", Binary: "/bin/sleep", Args: []string{"1000"}, LogFile: filepath.Join(t.TempDir(), "log"), Spawner: spawner}
-	c.Changed = func() {
-		if _, _, runs := c.Running(); !runs {
+	c.OnChange = func() {
+		if _, _, runs := c.PID(); !runs {
 			hurry <- struct{}{}
 		}
 	}

@@ -17,7 +17,7 @@ type Spawner struct {
 
 type spawnRequest struct {
 	do     func() error
-	answer chan error
+	result chan error
 }
 
 // NewSpawner returns a Spawner. The caller must close it.
@@ -28,7 +28,7 @@ func NewSpawner() *Spawner {
 		for {
 			select {
 			case r := <-s.requests:
-				r.answer <- r.do()
+				r.result <- r.do()
 			case <-s.done:
 				return // this also ends the thread
 			}

@@ -9,29 +9,29 @@ import (
 // Parse refuse a misspelt action. It includes actions that the gateway does not implement.
 var (
 	objectActions = slices.Concat(
-		combine("Get Put Delete", "Object ObjectTagging ObjectVersionTagging"),
-		combine("Get Put", "ObjectAcl ObjectLegalHold ObjectRetention"),
-		combine("Get Delete", "ObjectVersion"),
-		combine("Get", "ObjectAttributes ObjectVersionAttributes"),
+		combineActions("Get Put Delete", "Object ObjectTagging ObjectVersionTagging"),
+		combineActions("Get Put", "ObjectAcl ObjectLegalHold ObjectRetention"),
+		combineActions("Get Delete", "ObjectVersion"),
+		combineActions("Get", "ObjectAttributes ObjectVersionAttributes"),
 		[]string{"s3:AbortMultipartUpload", "s3:BypassGovernanceRetention",
 			"s3:ListMultipartUploadParts", "s3:RestoreObject"},
 	)
 	bucketActions = slices.Concat(
-		combine("Create Delete", "Bucket"),
-		combine("List", "Bucket BucketMultipartUploads BucketVersions"),
-		combine("Get", "BucketLocation BucketPolicyStatus"),
-		combine("Get Put Delete", "BucketPolicy BucketWebsite"),
-		combine("GetBucket PutBucket", `Acl CORS Logging Notification ObjectLockConfiguration
+		combineActions("Create Delete", "Bucket"),
+		combineActions("List", "Bucket BucketMultipartUploads BucketVersions"),
+		combineActions("Get", "BucketLocation BucketPolicyStatus"),
+		combineActions("Get Put Delete", "BucketPolicy BucketWebsite"),
+		combineActions("GetBucket PutBucket", `Acl CORS Logging Notification ObjectLockConfiguration
 			OwnershipControls PublicAccessBlock RequestPayment Tagging Versioning`),
-		combine("Get Put", `AccelerateConfiguration AnalyticsConfiguration EncryptionConfiguration
+		combineActions("Get Put", `AccelerateConfiguration AnalyticsConfiguration EncryptionConfiguration
 			IntelligentTieringConfiguration InventoryConfiguration LifecycleConfiguration
 			MetricsConfiguration ReplicationConfiguration`),
 	)
 	allActions = slices.Concat(objectActions, bucketActions)
 )
 
-// combine returns the action for each verb with each noun.
-func combine(verbs, nouns string) []string {
+// combineActions returns the action for each verb with each noun.
+func combineActions(verbs, nouns string) []string {
 	var actions []string
 	for verb := range strings.FieldsSeq(verbs) {
 		for noun := range strings.FieldsSeq(nouns) {
@@ -41,25 +41,25 @@ func combine(verbs, nouns string) []string {
 	return actions
 }
 
-// isAction reports whether pattern matches action. As at AWS, case does not matter.
-func isAction(pattern, action string) bool {
+// matchesAction reports whether pattern matches action. As at AWS, case does not matter.
+func matchesAction(pattern, action string) bool {
 	if !hasWildcard(pattern) {
 		return strings.EqualFold(pattern, action)
 	}
-	return isLike(strings.ToLower(pattern), strings.ToLower(action))
+	return matchesWildcard(strings.ToLower(pattern), strings.ToLower(action))
 }
 
-// isAmong reports whether pattern matches one of the actions.
-func isAmong(pattern string, actions []string) bool {
-	return slices.ContainsFunc(actions, func(a string) bool { return isAction(pattern, a) })
+// matchesAnyAction reports whether pattern matches one of the actions.
+func matchesAnyAction(pattern string, actions []string) bool {
+	return slices.ContainsFunc(actions, func(a string) bool { return matchesAction(pattern, a) })
 }
 
 func hasWildcard(pattern string) bool { return strings.ContainsAny(pattern, "*?") }
 
 // CheckAction returns an error unless action is one known action.
 func CheckAction(action string) error {
-	if hasWildcard(action) || !isAmong(action, allActions) {
-		return invalid("the action %q is unknown; write it like s3:GetObject", action)
+	if hasWildcard(action) || !matchesAnyAction(action, allActions) {
+		return invalidErrorf("the action %q is unknown; write it like s3:GetObject", action)
 	}
 	return nil
 }

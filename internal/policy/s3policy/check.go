@@ -16,14 +16,14 @@ func Check(text []byte, bucket string) (notes []string, err error) {
 		return nil, err
 	}
 	if text[0] != '{' {
-		return nil, invalid(`the first byte of a policy must be "{"; remove the space before it`)
+		return nil, invalidErrorf(`the first byte of a policy must be "{"; remove the space before it`)
 	}
 	if json.Unmarshal(text, new(struct{ Statement []json.RawMessage })) != nil {
-		return nil, invalid("Statement must be a list; put it between [ and ]")
+		return nil, invalidErrorf("Statement must be a list; put it between [ and ]")
 	}
 	if bucket == "" {
 		bucket, _, _ = strings.Cut(p.statements[0].resources[0], "/")
-		bucket = literalStart(bucket)
+		bucket = literalPrefix(bucket)
 	}
 	if p.version != currentVersion {
 		notes = append(notes, fmt.Sprintf(`some stores need "Version": %q`, currentVersion))
@@ -31,39 +31,39 @@ func Check(text []byte, bucket string) (notes []string, err error) {
 	isUsed := map[string]bool{}
 	for _, s := range p.statements {
 		if err := s.check(bucket); err != nil {
-			return nil, s.blame(err)
+			return nil, s.wrapError(err)
 		}
 		if isUsed[s.name] {
-			notes = append(notes, s.note("AWS refuses two statements with the same Sid"))
+			notes = append(notes, s.formatNote("AWS refuses two statements with the same Sid"))
 		}
 		isUsed[s.name] = true
-		notes = append(notes, s.comparePrincipals()...)
+		notes = append(notes, s.principalPortabilityNotes()...)
 	}
 	return notes, nil
 }
 
 func (s *statement) check(bucket string) error {
 	if len(s.principals) > 1 && slices.Contains(s.principals, principal{everyCaller, "*"}) {
-		return invalid(`the principal "*" must stand alone`)
+		return invalidErrorf(`the principal "*" must stand alone`)
 	}
 	var hasObjects, hasBucket bool
 	for _, resource := range s.resources {
 		name, _, isObject := strings.Cut(resource, "/")
-		if bucket == "" || literalStart(name) != bucket {
-			return invalid("the resource %q is not in the policy's bucket %q", resource, bucket)
+		if bucket == "" || literalPrefix(name) != bucket {
+			return invalidErrorf("the resource %q is not in the policy's bucket %q", resource, bucket)
 		}
 		hasObjects, hasBucket = hasObjects || isObject, hasBucket || !isObject
 	}
 	for _, action := range s.actions {
-		isExact := slices.ContainsFunc(allActions, func(a string) bool { return isLike(action, a) })
-		switch isOnObjects := isAmong(action, objectActions); {
+		isExact := slices.ContainsFunc(allActions, func(a string) bool { return matchesWildcard(action, a) })
+		switch isOnObjects := matchesAnyAction(action, objectActions); {
 		case !isExact || !strings.HasPrefix(action, "s3:"):
-			return invalid(`write the action %q with "s3:" and S3's capitals`, action)
+			return invalidErrorf(`write the action %q with "s3:" and S3's capitals`, action)
 		case action == "s3:*":
 		case isOnObjects && !hasObjects:
-			return invalid("%s needs a resource such as %s%s/*", action, resourcePrefix, bucket)
+			return invalidErrorf("%s needs a resource such as %s%s/*", action, resourcePrefix, bucket)
 		case !isOnObjects && !hasBucket:
-			return invalid("%s needs the resource %s%s", action, resourcePrefix, bucket)
+			return invalidErrorf("%s needs the resource %s%s", action, resourcePrefix, bucket)
 		}
 	}
 	for _, c := range s.conditions {
@@ -84,49 +84,49 @@ func (c condition) check(actions []string) error {
 	case "s3:x-amz-acl":
 		fitting = []string{"s3:PutObject", "s3:Put*Acl"}
 	case "aws:sourceip":
-		if _, err := operators["IpAddress"](c.wanted); err != nil {
-			return invalid("aws:SourceIp takes only addresses and networks")
+		if _, err := operators["IpAddress"](c.values); err != nil {
+			return invalidErrorf("aws:SourceIp takes only addresses and networks")
 		}
 	default:
-		if c.key == "aws:principalaccount" || headerKey.MatchString(c.key) {
-			return invalid("the gateway does not accept the condition key %s", c.key)
+		if c.key == "aws:principalaccount" || headerKeyPattern.MatchString(c.key) {
+			return invalidErrorf("the gateway does not accept the condition key %s", c.key)
 		}
 	}
 	for _, action := range actions {
-		isFitting := slices.ContainsFunc(fitting, func(p string) bool { return isLike(p, action) })
+		isFitting := slices.ContainsFunc(fitting, func(p string) bool { return matchesWildcard(p, action) })
 		if !isFitting && !hasWildcard(action) {
-			return invalid("%s has no %s; give that action a statement of its own", action, c.key)
+			return invalidErrorf("%s has no %s; give that action a statement of its own", action, c.key)
 		}
 	}
 	return nil
 }
 
-var elsewhere = map[principalKind]string{
+var portabilityNotes = map[principalKind]string{
 	byKey:      "AWS does not take an access key as a principal",
 	byTenant:   "AWS needs an account number in place of the tenant",
 	bySPIFFEID: "other stores do not know SPIFFE ids",
 }
 
-// comparePrincipals returns notes on the principals that other stores treat differently.
-func (s *statement) comparePrincipals() (notes []string) {
+// principalPortabilityNotes returns notes on the principals that other stores treat differently.
+func (s *statement) principalPortabilityNotes() (notes []string) {
 	for _, p := range s.principals {
 		if p.kind != everyCaller {
-			notes = append(notes, s.note("%s: %s", elsewhere[p.kind], p.name))
+			notes = append(notes, s.formatNote("%s: %s", portabilityNotes[p.kind], p.name))
 		} else if s.effect == Allow {
-			notes = append(notes, s.note(`at other stores, "*" includes anonymous callers`))
+			notes = append(notes, s.formatNote(`at other stores, "*" includes anonymous callers`))
 		}
 	}
-	if s.isBare && s.principals[0].kind != everyCaller {
-		notes = append(notes, s.note(`AWS needs principals written as {"AWS": …}`))
+	if s.hasBarePrincipals && s.principals[0].kind != everyCaller {
+		notes = append(notes, s.formatNote(`AWS needs principals written as {"AWS": …}`))
 	}
 	return notes
 }
 
-func (s *statement) note(format string, args ...any) string {
+func (s *statement) formatNote(format string, args ...any) string {
 	return "statement " + s.name + ": " + fmt.Sprintf(format, args...)
 }
 
-// literalStart returns the part of pattern before its first wildcard.
-func literalStart(pattern string) string {
+// literalPrefix returns the part of pattern before its first wildcard.
+func literalPrefix(pattern string) string {
 	return pattern[:strings.IndexAny(pattern+"*", "*?")]
 }

@@ -5,24 +5,24 @@ import (
 	"testing"
 )
 
-func when(operator, key, value string) string {
+func conditionJSON(operator, key, value string) string {
 	return `,"Condition":{"` + operator + `":{"` + key + `":"` + value + `"}}`
 }
 
-func TestCheckRefusesWhatTheFrontRefuses(t *testing.T) {
-	get := func(more string) string { return document(rule("Deny", "*", "s3:GetObject", "b/*", more)) }
+func TestCheckRejectsWhatTheGatewayRejects(t *testing.T) {
+	get := func(more string) string { return policyText(statementText("Deny", "*", "s3:GetObject", "b/*", more)) }
 	for want, text := range map[string]string{
 		"first byte":          " " + get(""),
-		"must be a list":      `{"Statement":` + rule("Deny", "*", "s3:*", "b") + `}`,
+		"must be a list":      `{"Statement":` + statementText("Deny", "*", "s3:*", "b") + `}`,
 		"stand alone":         strings.Replace(get(""), `"*"`, `["*","a"]`, 1),
-		"policy's bucket":     document(rule("Deny", "*", "s3:*", "b"), rule("Deny", "*", "s3:*", "bb")),
-		"capitals":            document(rule("Deny", "*", "s3:getobject", "b/*")),
-		"needs a resource":    document(rule("Deny", "*", "s3:Get*", "b")),
-		"needs the resource":  document(rule("Deny", "*", "s3:ListBucket", "b/*")),
-		"has no s3:prefix":    get(when("StringLike", "s3:prefix", "a")),
-		"has no s3:versionid": get(when("StringLike", "s3:VersionId", "a")),
-		"only addresses":      get(when("Null", "aws:SourceIp", "true")),
-		"does not accept":     get(when("Null", "s3:x-amz-storage-class", "true")),
+		"policy's bucket":     policyText(statementText("Deny", "*", "s3:*", "b"), statementText("Deny", "*", "s3:*", "bb")),
+		"capitals":            policyText(statementText("Deny", "*", "s3:getobject", "b/*")),
+		"needs a resource":    policyText(statementText("Deny", "*", "s3:Get*", "b")),
+		"needs the resource":  policyText(statementText("Deny", "*", "s3:ListBucket", "b/*")),
+		"has no s3:prefix":    get(conditionJSON("StringLike", "s3:prefix", "a")),
+		"has no s3:versionid": get(conditionJSON("StringLike", "s3:VersionId", "a")),
+		"only addresses":      get(conditionJSON("Null", "aws:SourceIp", "true")),
+		"does not accept":     get(conditionJSON("Null", "s3:x-amz-storage-class", "true")),
 	} {
 		if _, err := Check([]byte(text), ""); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", text, err, want)
@@ -39,15 +39,15 @@ func TestMakeGrantsOnlyItsKindBelowItsPrefix(t *testing.T) {
 		"upload-only": "s3:PutObject",
 		"share":       "s3:GetObject s3:ListBucket s3:PutObject s3:DeleteObject",
 	} {
-		text, err := Make(kind, "photos", "in/", "laptop")
+		text, err := FromTemplate(kind, "photos", "in/", "laptop")
 		if err != nil {
 			t.Fatal(err)
 		}
 		p, _ := Parse(text)
-		for _, action := range append(combine("Get Put Delete", "Object BucketPolicy"), "s3:ListBucket") {
+		for _, action := range append(combineActions("Get Put Delete", "Object BucketPolicy"), "s3:ListBucket") {
 			for _, key := range []string{"in/a", "inner"} {
-				r := Request{Key: "laptop", Action: action, Bucket: "photos",
-					Value: func(string) []string { return []string{key} }}
+				r := Request{AccessKeyID: "laptop", Action: action, Bucket: "photos",
+					ConditionValues: func(string) []string { return []string{key} }}
 				if strings.HasSuffix(action, "Object") {
 					r.Object = key
 				}
@@ -58,7 +58,7 @@ func TestMakeGrantsOnlyItsKindBelowItsPrefix(t *testing.T) {
 		}
 	}
 	for _, prefix := range []string{"a*", "/a", "${a}"} {
-		if _, err := Make("share", "photos", prefix, "laptop"); err == nil {
+		if _, err := FromTemplate("share", "photos", prefix, "laptop"); err == nil {
 			t.Errorf("the prefix %q was accepted", prefix)
 		}
 	}

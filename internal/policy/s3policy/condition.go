@@ -15,14 +15,14 @@ var (
 		"aws:securetransport", "aws:sourceip", "aws:useragent", "aws:userid", "aws:username",
 		"s3:delimiter", "s3:max-keys", "s3:prefix", "s3:versionid",
 	}
-	headerKey = regexp.MustCompile(`^s3:x-amz-[a-z0-9._-]+$`)
+	headerKeyPattern = regexp.MustCompile(`^s3:x-amz-[a-z0-9._-]+$`)
 )
 
 // CheckKey returns an error unless a condition may name this key. Case does not matter.
 func CheckKey(key string) error {
 	lower := strings.ToLower(key)
-	if !slices.Contains(conditionKeys, lower) && !headerKey.MatchString(lower) {
-		return invalid("the condition key %q is unknown; docs/object-policies.md lists the known ones", key)
+	if !slices.Contains(conditionKeys, lower) && !headerKeyPattern.MatchString(lower) {
+		return invalidErrorf("the condition key %q is unknown; docs/object-policies.md lists the known ones", key)
 	}
 	return nil
 }
@@ -31,8 +31,8 @@ func CheckKey(key string) error {
 type condition struct {
 	operator   string // the operator's name, without quantifier and IfExists
 	key        string // the key in lower case
-	wanted     []string
-	test       test
+	values     []string
+	match      matchFunc
 	isNegated  bool
 	isForAll   bool // whether every value of the request must pass, and not only one
 	isOptional bool // whether the operator ends in IfExists
@@ -57,7 +57,7 @@ func parseConditions(raw json.RawMessage) ([]condition, error) {
 			return nil, err
 		}
 		if len(keys) == 0 {
-			return nil, invalid("%s names no condition key", name)
+			return nil, invalidErrorf("%s names no condition key", name)
 		}
 		for _, key := range keys.names() {
 			if err := c.parseValues(key, keys[key], compile); err != nil {
@@ -70,7 +70,7 @@ func parseConditions(raw json.RawMessage) ([]condition, error) {
 }
 
 // parseOperator reads a name such as ForAllValues:StringNotLikeIfExists.
-func parseOperator(name string) (c condition, compile compiler, err error) {
+func parseOperator(name string) (c condition, compile operatorCompiler, err error) {
 	rest, isForAny := strings.CutPrefix(name, "ForAnyValue:")
 	if !isForAny {
 		rest, c.isForAll = strings.CutPrefix(name, "ForAllValues:")
@@ -82,26 +82,26 @@ func parseOperator(name string) (c condition, compile compiler, err error) {
 		compile, c.isNegated, c.isForAll = operators[opposite], true, !isForAny
 	}
 	if compile == nil || c.operator == "Null" && name != "Null" {
-		return c, nil, invalid("the condition operator %q is unknown", name)
+		return c, nil, invalidErrorf("the condition operator %q is unknown", name)
 	}
 	return c, compile, nil
 }
 
-func (c *condition) parseValues(key string, raw json.RawMessage, compile compiler) (err error) {
+func (c *condition) parseValues(key string, raw json.RawMessage, compile operatorCompiler) (err error) {
 	if err := CheckKey(key); err != nil {
 		return err
 	}
 	c.key = strings.ToLower(key)
-	if c.wanted, err = readStrings(key, raw); err != nil {
+	if c.values, err = readStrings(key, raw); err != nil {
 		return err
 	}
-	for _, value := range c.wanted {
-		if err := refuseVariable(value); err != nil {
+	for _, value := range c.values {
+		if err := checkNoPolicyVariable(value); err != nil {
 			return err
 		}
 	}
-	if c.test, err = compile(c.wanted); err != nil {
-		return invalid("%s on %s: %v", c.operator, key, err)
+	if c.match, err = compile(c.values); err != nil {
+		return invalidErrorf("%s on %s: %v", c.operator, key, err)
 	}
 	return nil
 }
@@ -117,7 +117,7 @@ func (c condition) isMet(values []string, effect Effect) bool {
 	}
 	passed := 0
 	for _, value := range values {
-		isMatch, isReadable := c.test(value)
+		isMatch, isReadable := c.match(value)
 		if !isReadable {
 			return effect == Deny
 		}

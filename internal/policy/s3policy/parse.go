@@ -28,11 +28,11 @@ func Parse(text []byte) (*Policy, error) {
 		return nil, secret.Errorf(secret.CodeTooLarge, "a policy has at most %d bytes", MaxBytes)
 	}
 	if !utf8.Valid(text) {
-		return nil, invalid("the policy is not UTF-8")
+		return nil, invalidErrorf("the policy is not UTF-8")
 	}
 	var whole json.RawMessage
 	if err := json.Unmarshal(text, &whole); err != nil {
-		return nil, invalid("the policy is not JSON: %v", err)
+		return nil, invalidErrorf("the policy is not JSON: %v", err)
 	}
 	fields, err := readObject("the policy", whole, "Version", "Id", "Statement")
 	if err != nil {
@@ -46,7 +46,7 @@ func Parse(text []byte) (*Policy, error) {
 		return nil, err
 	}
 	if fields["Version"] != nil && p.version != currentVersion && p.version != "2008-10-17" {
-		return nil, invalid("the Version is unknown; use %q", currentVersion)
+		return nil, invalidErrorf("the Version is unknown; use %q", currentVersion)
 	}
 	list, err := readList("Statement", fields["Statement"])
 	if err != nil {
@@ -55,7 +55,7 @@ func Parse(text []byte) (*Policy, error) {
 	for i, raw := range list {
 		s := statement{name: fmt.Sprintf("#%d", i+1)}
 		if err := s.parse(raw); err != nil {
-			return nil, s.blame(err)
+			return nil, s.wrapError(err)
 		}
 		p.statements = append(p.statements, s)
 	}
@@ -69,8 +69,8 @@ func (s *statement) parse(raw json.RawMessage) error {
 		return err
 	}
 	switch sid, err := readString("Sid", fields); {
-	case err != nil || !secret.Printable(sid):
-		return invalid("Sid must be a string of printable characters")
+	case err != nil || !secret.IsPrintable(sid):
+		return invalidErrorf("Sid must be a string of printable characters")
 	case sid != "":
 		s.name = sid
 	}
@@ -80,7 +80,7 @@ func (s *statement) parse(raw json.RawMessage) error {
 	case "Deny":
 		s.effect = Deny
 	default:
-		return invalid(`Effect must be "Allow" or "Deny"`)
+		return invalidErrorf(`Effect must be "Allow" or "Deny"`)
 	}
 	if err := s.parsePrincipals(fields["Principal"]); err != nil {
 		return err
@@ -89,8 +89,8 @@ func (s *statement) parse(raw json.RawMessage) error {
 		return err
 	}
 	for _, action := range s.actions {
-		if !isAmong(action, allActions) {
-			return invalid("the action %q is unknown", action)
+		if !matchesAnyAction(action, allActions) {
+			return invalidErrorf("the action %q is unknown", action)
 		}
 	}
 	if err := s.parseResources(fields["Resource"]); err != nil {
@@ -101,8 +101,8 @@ func (s *statement) parse(raw json.RawMessage) error {
 }
 
 func (s *statement) parsePrincipals(raw json.RawMessage) error {
-	s.isBare = !bytes.HasPrefix(raw, []byte("{"))
-	if !s.isBare {
+	s.hasBarePrincipals = !bytes.HasPrefix(raw, []byte("{"))
+	if !s.hasBarePrincipals {
 		fields, err := readObject("Principal", raw, "AWS")
 		if err != nil {
 			return err
@@ -131,10 +131,10 @@ func (s *statement) parseResources(raw json.RawMessage) error {
 	for _, text := range texts {
 		pattern, ok := strings.CutPrefix(text, resourcePrefix)
 		if !ok || pattern == "" || pattern[0] == '/' {
-			return invalid("%q is not a resource; use %sBUCKET or %[2]sBUCKET/KEY",
+			return invalidErrorf("%q is not a resource; use %sBUCKET or %[2]sBUCKET/KEY",
 				text, resourcePrefix)
 		}
-		if err := refuseVariable(text); err != nil {
+		if err := checkNoPolicyVariable(text); err != nil {
 			return err
 		}
 		s.resources = append(s.resources, pattern)
@@ -142,43 +142,43 @@ func (s *statement) parseResources(raw json.RawMessage) error {
 	return nil
 }
 
-// blame returns err as an error about this statement.
-func (s *statement) blame(err error) error {
+// wrapError returns err as an error about this statement.
+func (s *statement) wrapError(err error) error {
 	return secret.Invalid("statement "+s.name, err.Error())
 }
 
-func refuseVariable(text string) error {
+func checkNoPolicyVariable(text string) error {
 	if strings.Contains(text, "${") {
-		return invalid("%q has a policy variable, which is not supported; write its value", text)
+		return invalidErrorf("%q has a policy variable, which is not supported; write its value", text)
 	}
 	return nil
 }
 
-// object holds the fields of a JSON object.
-type object map[string]json.RawMessage
+// jsonObject holds the fields of a JSON object.
+type jsonObject map[string]json.RawMessage
 
-func (o object) names() []string { return slices.Sorted(maps.Keys(o)) }
+func (o jsonObject) names() []string { return slices.Sorted(maps.Keys(o)) }
 
 // readObject splits valid JSON into its fields. If known names are given, it refuses others.
 // json.Unmarshal does not do: it ignores case, and keeps only the last of two equal names.
-func readObject(what string, raw json.RawMessage, known ...string) (object, error) {
+func readObject(what string, raw json.RawMessage, known ...string) (jsonObject, error) {
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	if first, _ := decoder.Token(); first != json.Delim('{') {
-		return nil, invalid("%s must be a JSON object", what)
+		return nil, invalidErrorf("%s must be a JSON object", what)
 	}
-	fields := object{}
+	fields := jsonObject{}
 	for decoder.More() {
 		token, err := decoder.Token()
 		name, _ := token.(string)
 		var value json.RawMessage
 		switch {
 		case err != nil || decoder.Decode(&value) != nil:
-			return nil, invalid("%s must be a JSON object", what)
+			return nil, invalidErrorf("%s must be a JSON object", what)
 		case known != nil && !slices.Contains(known, name):
-			return nil, invalid("%s has the unsupported field %q; use only %s",
+			return nil, invalidErrorf("%s has the unsupported field %q; use only %s",
 				what, name, strings.Join(known, ", "))
 		case fields[name] != nil:
-			return nil, invalid("%s has the field %q twice; merge them", what, name)
+			return nil, invalidErrorf("%s has the field %q twice; merge them", what, name)
 		}
 		fields[name] = value
 	}
@@ -192,15 +192,15 @@ func readList(what string, raw json.RawMessage) ([]json.RawMessage, error) {
 	}
 	var list []json.RawMessage
 	if json.Unmarshal(raw, &list) != nil || len(list) == 0 {
-		return nil, invalid("%s is missing or empty", what)
+		return nil, invalidErrorf("%s is missing or empty", what)
 	}
 	return list, nil
 }
 
 // readString returns the string in a field, or "" if the field is absent.
-func readString(name string, fields object) (text string, err error) {
+func readString(name string, fields jsonObject) (text string, err error) {
 	if raw := fields[name]; raw != nil && (raw[0] != '"' || json.Unmarshal(raw, &text) != nil) {
-		return "", invalid("%s must be a string", name)
+		return "", invalidErrorf("%s must be a string", name)
 	}
 	return text, nil
 }
@@ -214,7 +214,7 @@ func readStrings(what string, raw json.RawMessage) ([]string, error) {
 	texts := make([]string, len(list))
 	for i, element := range list {
 		if first := element[0]; first == '{' || first == '[' || first == 'n' {
-			return nil, invalid("%s must be a string or a list of strings", what)
+			return nil, invalidErrorf("%s must be a string or a list of strings", what)
 		}
 		if json.Unmarshal(element, &texts[i]) != nil {
 			texts[i] = string(element)
@@ -223,6 +223,6 @@ func readStrings(what string, raw json.RawMessage) ([]string, error) {
 	return texts, nil
 }
 
-func invalid(format string, args ...any) error {
+func invalidErrorf(format string, args ...any) error {
 	return secret.Errorf(secret.CodeInvalid, format, args...)
 }

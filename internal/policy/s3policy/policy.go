@@ -15,7 +15,7 @@ type Effect int
 
 // The effects.
 const (
-	None Effect = iota // no statement applies
+	NoEffect Effect = iota // no statement applies
 	Allow
 	Deny
 )
@@ -32,15 +32,15 @@ func (e Effect) String() string {
 
 // Request is one action of one caller on one bucket or object.
 type Request struct {
-	Key      string // the caller's access key id, or ""
-	SPIFFEID string // the caller's SPIFFE id, or ""
-	Tenant   string // the caller's tenant
-	Action   string // such as "s3:GetObject"
-	Bucket   string
-	Object   string // "" for the bucket itself
-	// Value returns the values of a condition key, or nil if the request has none. It gets the
-	// key in lower case. If Value is nil, all keys are absent.
-	Value func(key string) []string
+	AccessKeyID string // the caller's access key id, or ""
+	SPIFFEID    string // the caller's SPIFFE id, or ""
+	Tenant      string // the caller's tenant
+	Action      string // such as "s3:GetObject"
+	Bucket      string
+	Object      string // "" for the bucket itself
+	// ConditionValues returns the values of a condition key, or nil if the request has none. It gets the
+	// key in lower case. If ConditionValues is nil, all keys are absent.
+	ConditionValues func(key string) []string
 }
 
 // Decision is an effect with its reason.
@@ -57,17 +57,17 @@ type Policy struct {
 }
 
 type statement struct {
-	name       string // see Decision.Statement
-	effect     Effect
-	principals []principal
-	isBare     bool     // whether the principals stand without {"AWS": …}
-	actions    []string // patterns, as written
-	resources  []string // patterns, without resourcePrefix
-	conditions []condition
+	name              string // see Decision.Statement
+	effect            Effect
+	principals        []principal
+	hasBarePrincipals bool     // whether the principals stand without {"AWS": …}
+	actions           []string // patterns, as written
+	resources         []string // patterns, without resourcePrefix
+	conditions        []condition
 }
 
-// Decide returns the first Deny that applies to r, or else the first Allow, or else None.
-// A nil Policy returns None.
+// Decide returns the first Deny that applies to r, or else the first Allow, or else NoEffect.
+// A nil Policy returns NoEffect.
 func (p *Policy) Decide(r Request) Decision {
 	var decision Decision
 	if p == nil {
@@ -79,7 +79,7 @@ func (p *Policy) Decide(r Request) Decision {
 	}
 	for i := range p.statements {
 		s := &p.statements[i]
-		if s.effect == decision.Effect || !s.isFor(r, resource) {
+		if s.effect == decision.Effect || !s.appliesTo(r, resource) {
 			continue
 		}
 		decision = Decision{s.effect, s.name}
@@ -90,16 +90,16 @@ func (p *Policy) Decide(r Request) Decision {
 	return decision
 }
 
-// isFor reports whether the statement applies to the request.
-func (s *statement) isFor(r Request, resource string) bool {
-	if !slices.ContainsFunc(s.principals, func(p principal) bool { return p.isCaller(r) }) ||
+// appliesTo reports whether the statement applies to the request.
+func (s *statement) appliesTo(r Request, resource string) bool {
+	if !slices.ContainsFunc(s.principals, func(p principal) bool { return p.matchesCaller(r) }) ||
 		!s.hasAction(r.Action) || !s.hasResource(resource) {
 		return false
 	}
 	for _, c := range s.conditions {
 		var values []string
-		if r.Value != nil {
-			values = r.Value(c.key)
+		if r.ConditionValues != nil {
+			values = r.ConditionValues(c.key)
 		}
 		if !c.isMet(values, s.effect) {
 			return false
@@ -109,17 +109,17 @@ func (s *statement) isFor(r Request, resource string) bool {
 }
 
 func (s *statement) hasAction(action string) bool {
-	return slices.ContainsFunc(s.actions, func(p string) bool { return isAction(p, action) })
+	return slices.ContainsFunc(s.actions, func(p string) bool { return matchesAction(p, action) })
 }
 
 func (s *statement) hasResource(resource string) bool {
-	return slices.ContainsFunc(s.resources, func(p string) bool { return isLike(p, resource) })
+	return slices.ContainsFunc(s.resources, func(p string) bool { return matchesWildcard(p, resource) })
 }
 
-// isLike reports whether the whole text matches pattern. There "*" stands for any characters, "/"
+// matchesWildcard reports whether the whole text matches pattern. There "*" stands for any characters, "/"
 // included, and "?" for one. Only the latest "*" is retried, so the time is at most the product of
 // both lengths.
-func isLike(pattern, text string) bool {
+func matchesWildcard(pattern, text string) bool {
 	var afterStar, retry string
 	hasStar := false
 	for text != "" {

@@ -10,18 +10,18 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func rule(effect, principal, action, resource string, more ...string) string {
+func statementText(effect, principal, action, resource string, more ...string) string {
 	return fmt.Sprintf(`{"Effect":%q,"Principal":%q,"Action":%q,"Resource":"arn:aws:s3:::%s"%s}`,
 		effect, principal, action, resource, strings.Join(more, ""))
 }
 
-func document(rules ...string) string {
+func policyText(rules ...string) string {
 	return `{"Version":"2012-10-17","Statement":[` + strings.Join(rules, ",") + `]}`
 }
 
 func parse(t *testing.T, rules ...string) *Policy {
 	t.Helper()
-	p, err := Parse([]byte(document(rules...)))
+	p, err := Parse([]byte(policyText(rules...)))
 	if err != nil {
 		t.Fatalf("%s: %v", rules, err)
 	}
@@ -30,30 +30,30 @@ func parse(t *testing.T, rules ...string) *Policy {
 
 func TestDecide(t *testing.T) {
 	p := parse(t,
-		rule("Allow", "laptop", "s3:get*", "b/*"),
-		rule("Allow", "arn:aws:iam::home:root", "s3:*", "b"),
-		rule("Allow", "arn:aws:iam:::spiffe/td/web/*", "s3:GetObject", "b/*"),
-		rule("Deny", "*", "s3:*", "b/private/*", `,"Sid":"Private"`))
+		statementText("Allow", "laptop", "s3:get*", "b/*"),
+		statementText("Allow", "arn:aws:iam::home:root", "s3:*", "b"),
+		statementText("Allow", "arn:aws:iam:::spiffe/td/web/*", "s3:GetObject", "b/*"),
+		statementText("Deny", "*", "s3:*", "b/private/*", `,"Sid":"Private"`))
 	for _, c := range []struct {
 		request Request
 		want    Decision
 	}{
-		{Request{Key: "laptop", Object: "a/b"}, Decision{Allow, "#1"}},
-		{Request{Key: "laptop"}, Decision{}},
-		{Request{Key: "laptop", Object: "private/*\n\xff"}, Decision{Deny, "Private"}},
+		{Request{AccessKeyID: "laptop", Object: "a/b"}, Decision{Allow, "#1"}},
+		{Request{AccessKeyID: "laptop"}, Decision{}},
+		{Request{AccessKeyID: "laptop", Object: "private/*\n\xff"}, Decision{Deny, "Private"}},
 		{Request{Tenant: "laptop", Object: "a"}, Decision{}},
 		{Request{Tenant: "home"}, Decision{Allow, "#2"}},
 		{Request{Tenant: "home", Object: "a"}, Decision{}},
 		{Request{SPIFFEID: "spiffe://td/web/a/b", Object: "a"}, Decision{Allow, "#3"}},
 		{Request{SPIFFEID: "spiffe://other/td/web/a", Object: "a"}, Decision{}},
-		{Request{Key: "spiffe://td/web/a", Object: "a"}, Decision{}},
+		{Request{AccessKeyID: "spiffe://td/web/a", Object: "a"}, Decision{}},
 	} {
 		c.request.Action, c.request.Bucket = "s3:GetObject", "b"
 		if got := p.Decide(c.request); got != c.want {
 			t.Errorf("%+v: got %v, want %v", c.request, got, c.want)
 		}
 	}
-	if got := (*Policy)(nil).Decide(Request{}); got.Effect != None {
+	if got := (*Policy)(nil).Decide(Request{}); got.Effect != NoEffect {
 		t.Errorf("no policy: %v", got)
 	}
 }
@@ -91,14 +91,14 @@ func TestConditions(t *testing.T) {
 	} {
 		condition := fmt.Sprintf(`,"Condition":{%q:{"S3:X-Amz-A":%s}}`, c.operator, c.wanted)
 		for _, effect := range []Effect{Allow, Deny} {
-			p := parse(t, rule(effect.String(), "*", "s3:*", "b", condition))
+			p := parse(t, statementText(effect.String(), "*", "s3:*", "b", condition))
 			wants := map[string]bool{c.met: true, c.unmet: false, c.malformed: effect == Deny}
 			for requests, want := range wants {
 				for values := range strings.FieldsSeq(requests) {
 					r := Request{Action: "s3:ListBucket", Bucket: "b"}
 					if values != "-" {
 						keys := map[string][]string{"s3:x-amz-a": strings.Split(values, ",")}
-						r.Value = func(key string) []string { return keys[key] }
+						r.ConditionValues = func(key string) []string { return keys[key] }
 					}
 					if got := p.Decide(r).Effect == effect; got != want {
 						t.Errorf("%v%s with %s: applies is %v", effect, condition, values, got)
@@ -109,7 +109,7 @@ func TestConditions(t *testing.T) {
 	}
 }
 
-var sample = document(rule("Deny", "laptop", "s3:GetObject", "b/*",
+var sample = policyText(statementText("Deny", "laptop", "s3:GetObject", "b/*",
 	`,"Condition":{"IpAddress":{"aws:SourceIp":"10.0.0.0/8"}}`))
 
 func TestParseIsStrict(t *testing.T) {
@@ -143,7 +143,7 @@ func TestParseIsStrict(t *testing.T) {
 	}
 }
 
-func word(random *rand.Rand, alphabet string) string {
+func randomWord(random *rand.Rand, alphabet string) string {
 	letters, text := []rune(alphabet), ""
 	for range 1 + random.IntN(4) {
 		text += string(letters[random.IntN(len(letters))])
@@ -156,12 +156,12 @@ func TestDecideAgreesWithModel(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	toRegexp := strings.NewReplacer("*", ".*", "?", ".")
 	for range 1000 {
-		r := Request{Action: "s3:GetObject", Bucket: "b", Object: word(random, "aä/*")}
+		r := Request{Action: "s3:GetObject", Bucket: "b", Object: randomWord(random, "aä/*")}
 		var rules []string
-		want := None
+		want := NoEffect
 		for range 3 {
-			effect, pattern := Allow+Effect(random.IntN(2)), word(random, "aä/*?")
-			rules = append(rules, rule(effect.String(), "*", r.Action, "b/"+pattern))
+			effect, pattern := Allow+Effect(random.IntN(2)), randomWord(random, "aä/*?")
+			rules = append(rules, statementText(effect.String(), "*", r.Action, "b/"+pattern))
 			if regexp.MustCompile("^" + toRegexp.Replace(pattern) + "$").MatchString(r.Object) {
 				want = max(want, effect)
 			}
@@ -174,9 +174,9 @@ func TestDecideAgreesWithModel(t *testing.T) {
 
 // With exponential matching, this test would never end.
 func TestManyWildcards(t *testing.T) {
-	p := parse(t, rule("Allow", "*", "s3:*", "b/"+strings.Repeat("*a", 500)+"b"))
+	p := parse(t, statementText("Allow", "*", "s3:*", "b/"+strings.Repeat("*a", 500)+"b"))
 	r := Request{Action: "s3:GetObject", Bucket: "b", Object: strings.Repeat("a", 1024)}
-	if got := p.Decide(r); got.Effect != None {
+	if got := p.Decide(r); got.Effect != NoEffect {
 		t.Error(got)
 	}
 }
@@ -188,9 +188,9 @@ func FuzzParse(f *testing.F) {
 		if (p == nil) == (err == nil) || secret.CodeOf(err) == secret.CodeInternal {
 			t.Fatalf("got %v, %v", p, err)
 		}
-		got := p.Decide(Request{Key: "laptop", Action: "s3:GetObject", Bucket: "b", Object: value,
-			Value: func(string) []string { return []string{value} }})
-		if (got.Effect == None) != (got.Statement == "") {
+		got := p.Decide(Request{AccessKeyID: "laptop", Action: "s3:GetObject", Bucket: "b", Object: value,
+			ConditionValues: func(string) []string { return []string{value} }})
+		if (got.Effect == NoEffect) != (got.Statement == "") {
 			t.Fatalf("got %+v", got)
 		}
 	})

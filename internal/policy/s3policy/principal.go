@@ -11,9 +11,9 @@ const (
 )
 
 var (
-	keyForm    = regexp.MustCompile(`^[\w.+=@-]{1,128}$`)
-	tenantForm = regexp.MustCompile(`^arn:aws:iam::([\w.+=@-]{1,128}):root$`)
-	spiffeForm = regexp.MustCompile(`^spiffe://[a-z0-9._-]+(/[\w.*?-]+)+$`)
+	accessKeyPattern = regexp.MustCompile(`^[\w.+=@-]{1,128}$`)
+	tenantARNPattern = regexp.MustCompile(`^arn:aws:iam::([\w.+=@-]{1,128}):root$`)
+	spiffeIDPattern  = regexp.MustCompile(`^spiffe://[a-z0-9._-]+(/[\w.*?-]+)+$`)
 )
 
 type principalKind int
@@ -46,17 +46,17 @@ func parsePrincipal(text string) (principal, error) {
 	if rest, ok := strings.CutPrefix(text, spiffeARN); ok {
 		id = spiffeScheme + rest
 	}
-	switch tenant := tenantForm.FindStringSubmatch(text); {
+	switch tenant := tenantARNPattern.FindStringSubmatch(text); {
 	case text == "*":
 		return principal{everyCaller, text}, nil
-	case keyForm.MatchString(text):
+	case accessKeyPattern.MatchString(text):
 		return principal{byKey, text}, nil
 	case tenant != nil:
 		return principal{byTenant, tenant[1]}, nil
-	case spiffeForm.MatchString(id):
+	case spiffeIDPattern.MatchString(id):
 		return principal{bySPIFFEID, id}, nil
 	}
-	return principal{}, invalid(`%q is not a principal; use "*", an access key id, `+
+	return principal{}, invalidErrorf(`%q is not a principal; use "*", an access key id, `+
 		"arn:aws:iam::TENANT:root or spiffe://DOMAIN/PATH", text)
 }
 
@@ -71,29 +71,29 @@ func (p principal) String() string {
 	return p.name
 }
 
-func (p principal) isCaller(r Request) bool {
+func (p principal) matchesCaller(r Request) bool {
 	switch p.kind {
 	case byKey:
-		return r.Key == p.name
+		return r.AccessKeyID == p.name
 	case byTenant:
 		return r.Tenant == p.name
 	case bySPIFFEID:
-		return isLike(p.name, r.SPIFFEID)
+		return matchesWildcard(p.name, r.SPIFFEID)
 	}
 	return true
 }
 
-// As returns a request of the caller that a principal names. "*" gives a caller without a name.
-func As(text string) (r Request, err error) {
+// RequestFromPrincipal returns a request of the caller that a principal names. "*" gives a caller without a name.
+func RequestFromPrincipal(text string) (r Request, err error) {
 	p, err := parsePrincipal(text)
 	switch p.kind {
 	case byKey:
-		r.Key = p.name
+		r.AccessKeyID = p.name
 	case byTenant:
 		r.Tenant = p.name
 	case bySPIFFEID:
 		if hasWildcard(p.name) {
-			return r, invalid("%q is a pattern; name one SPIFFE id", text)
+			return r, invalidErrorf("%q is a pattern; name one SPIFFE id", text)
 		}
 		r.SPIFFEID = p.name
 	}

@@ -11,11 +11,11 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// maxParts bounds a translation, whose size is the product of principals, resources and rights.
-const maxParts = 256
+// maxTranslatedPolicies bounds a translation, whose size is the product of principals, resources and rights.
+const maxTranslatedPolicies = 256
 
-// rights has the actions that each right of Nexus includes. A statement must allow all of them.
-var rights = []struct {
+// actionsByPermission has the actions that each right of Nexus includes. A statement must allow all of them.
+var actionsByPermission = []struct {
 	right   secret.Permission
 	actions []string
 }{
@@ -26,18 +26,18 @@ var rights = []struct {
 
 // Translation is a policy in S3's format as policies of Nexus.
 type Translation struct {
-	// Parts has one policy for each principal, path and right. A part's name depends on its
+	// Policies has one policy for each principal, path and right. A part's name depends on its
 	// content, so the parts that two editions share have equal names.
-	Parts []secret.Policy
-	Notes []string // what has no meaning for secrets, and grants nothing
+	Policies []secret.Policy
+	Notes    []string // what has no meaning for secrets, and grants nothing
 }
 
-var partSuffix = regexp.MustCompile(`^-s3-[0-9a-f]{16}$`)
+var translatedNameSuffix = regexp.MustCompile(`^-s3-[0-9a-f]{16}$`)
 
-// IsPartOf reports whether part is a name that Translate(name) gives to its policies.
-func IsPartOf(part, name string) bool {
+// IsTranslatedFrom reports whether part is a name that Translate(name) gives to its policies.
+func IsTranslatedFrom(part, name string) bool {
 	suffix, ok := strings.CutPrefix(part, name)
-	return ok && partSuffix.MatchString(suffix)
+	return ok && translatedNameSuffix.MatchString(suffix)
 }
 
 // Translate reads the resources as paths of secrets, whose first segment is the bucket.
@@ -51,14 +51,14 @@ func (p *Policy) Translate(name string) (Translation, error) {
 	}
 	for _, s := range p.statements {
 		if err := t.addStatement(name, s); err != nil {
-			return Translation{}, s.blame(err)
+			return Translation{}, s.wrapError(err)
 		}
 	}
 	return t, nil
 }
 
 func (t *Translation) addStatement(name string, s statement) error {
-	ignore := func(format string, args ...any) { t.Notes = append(t.Notes, s.note(format, args...)) }
+	ignore := func(format string, args ...any) { t.Notes = append(t.Notes, s.formatNote(format, args...)) }
 	var conditions []condition
 	for _, c := range s.conditions {
 		switch {
@@ -70,16 +70,16 @@ func (t *Translation) addStatement(name string, s statement) error {
 		}
 	}
 	if s.effect == Deny {
-		return invalid("Nexus has no Deny; allow only the paths that are needed")
+		return invalidErrorf("Nexus has no Deny; allow only the paths that are needed")
 	}
-	granted, idle, err := s.findRights()
+	granted, idle, err := s.grantedPermissions()
 	if err != nil {
 		return err
 	}
 	for _, action := range idle {
 		ignore("the action %s has no meaning for these paths of secrets", action)
 	}
-	listed, err := findListed(conditions, granted)
+	listed, err := listablePrefixes(conditions, granted)
 	if err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func (t *Translation) addStatement(name string, s statement) error {
 			continue
 		}
 		for _, path := range paths {
-			if err := t.addParts(name, ids, path, fitting); err != nil {
+			if err := t.addPolicies(name, ids, path, fitting); err != nil {
 				return err
 			}
 		}
@@ -112,11 +112,11 @@ func (t *Translation) addStatement(name string, s statement) error {
 	return nil
 }
 
-// findRights returns the rights that the statement's actions make up, and the actions that belong
+// grantedPermissions returns the rights that the statement's actions make up, and the actions that belong
 // to no right.
-func (s *statement) findRights() (granted secret.Permission, idle []string, err error) {
+func (s *statement) grantedPermissions() (granted secret.Permission, idle []string, err error) {
 	idle = slices.Clone(s.actions)
-	for _, r := range rights {
+	for _, r := range actionsByPermission {
 		missing := slices.DeleteFunc(slices.Clone(r.actions), s.hasAction)
 		isFitting := func(resource string) bool {
 			return strings.Contains(resource, "/") == (r.right != secret.List)
@@ -125,55 +125,55 @@ func (s *statement) findRights() (granted secret.Permission, idle []string, err 
 			continue
 		}
 		if len(missing) > 0 {
-			return 0, nil, invalid("the right %q of Nexus also includes %s; add that if it is intended",
+			return 0, nil, invalidErrorf("the right %q of Nexus also includes %s; add that if it is intended",
 				r.right, strings.Join(missing, " and "))
 		}
 		granted |= r.right
-		idle = slices.DeleteFunc(idle, func(action string) bool { return isAmong(action, r.actions) })
+		idle = slices.DeleteFunc(idle, func(action string) bool { return matchesAnyAction(action, r.actions) })
 	}
 	return granted, idle, nil
 }
 
-// findListed returns the patterns of the keys that a statement lets its principals list. It
+// listablePrefixes returns the patterns of the keys that a statement lets its principals list. It
 // refuses every condition but the usual one on the prefix of a listing.
-func findListed(conditions []condition, granted secret.Permission) ([]string, error) {
+func listablePrefixes(conditions []condition, granted secret.Permission) ([]string, error) {
 	if len(conditions) == 0 || granted == 0 {
 		return []string{"*"}, nil
 	}
 	c := conditions[0]
 	isClosed := func(prefix string) bool { return !strings.HasSuffix(prefix, "*") }
 	if len(conditions) > 1 || granted != secret.List || c.key != "s3:prefix" ||
-		c.operator != "StringLike" || slices.ContainsFunc(c.wanted, isClosed) {
-		return nil, invalid("Nexus cannot enforce its Condition; it knows only StringLike on " +
+		c.operator != "StringLike" || slices.ContainsFunc(c.values, isClosed) {
+		return nil, invalidErrorf("Nexus cannot enforce its Condition; it knows only StringLike on " +
 			`s3:prefix, ending in "*", for s3:ListBucket alone`)
 	}
-	return c.wanted, nil
+	return c.values, nil
 }
 
-func (t *Translation) addParts(name string, ids []string, path string, granted secret.Permission) error {
+func (t *Translation) addPolicies(name string, ids []string, path string, granted secret.Permission) error {
 	// Rights on the reserved paths would let a caller write policies, or list all secrets.
-	switch start := literalStart(path); {
+	switch start := literalPrefix(path); {
 	case !strings.Contains(start, "/"):
-		return invalid("%q has a wildcard in its first segment; name each such segment", path)
-	case secret.Path(start).Reserved(), start != path && strings.HasPrefix(secret.ReservedPrefix, start):
-		return invalid("%q reaches %s, which holds no secrets; narrow it", path, secret.ReservedPrefix)
+		return invalidErrorf("%q has a wildcard in its first segment; name each such segment", path)
+	case secret.Path(start).IsReserved(), start != path && strings.HasPrefix(secret.ReservedPrefix, start):
+		return invalidErrorf("%q reaches %s, which holds no secrets; narrow it", path, secret.ReservedPrefix)
 	}
 	for _, id := range ids {
-		for _, r := range rights {
+		for _, r := range actionsByPermission {
 			if granted&r.right == 0 {
 				continue
 			}
 			sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q", id, path, r.right))
 			part := secret.Policy{Name: fmt.Sprintf("%s-s3-%x", name, sum[:8]),
 				SPIFFEID: toPattern(id), Path: toPattern(path), Permissions: r.right}
-			if slices.Contains(t.Parts, part) {
+			if slices.Contains(t.Policies, part) {
 				continue
 			}
-			if _, err := policy.Check(part); err != nil {
+			if _, err := policy.Validate(part); err != nil {
 				return err
 			}
-			if t.Parts = append(t.Parts, part); len(t.Parts) > maxParts {
-				return invalid("the file needs more than %d policies; split it", maxParts)
+			if t.Policies = append(t.Policies, part); len(t.Policies) > maxTranslatedPolicies {
+				return invalidErrorf("the file needs more than %d policies; split it", maxTranslatedPolicies)
 			}
 		}
 	}
@@ -186,7 +186,7 @@ func toPattern(text string) secret.Pattern {
 	switch {
 	case !hasWildcard(text):
 		return secret.Pattern{Kind: secret.Exact, Text: text}
-	case !strings.ContainsAny(text, "?[]{}"): // policy.Check refuses these in a glob
+	case !strings.ContainsAny(text, "?[]{}"): // policy.Validate refuses these in a glob
 		return secret.Pattern{Kind: secret.Glob, Text: strings.ReplaceAll(text, "*", "**")}
 	}
 	wildcards := strings.NewReplacer(`\\`, `\\`, `\*`, ".*", `\?`, ".")

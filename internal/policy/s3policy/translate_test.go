@@ -11,18 +11,18 @@ import (
 
 func TestTranslateRefusesToWiden(t *testing.T) {
 	for _, text := range []string{
-		rule("Deny", "*", "s3:*", "b/*"),
-		rule("Deny", "*", "s3:*", "b/*", when("Bool", "aws:SecureTransport", "true")),
-		rule("Allow", "*", "s3:GetObject", "b/*"),
-		rule("Allow", "*", "s3:PutObject", "b/*"),
-		rule("Allow", "*", "s3:*", "b/*", when("IpAddress", "aws:SourceIp", "::1")),
-		rule("Allow", "*", "s3:*", "b/*", when("StringLike", "s3:prefix", "a*")),
-		rule("Allow", "*", "s3:ListBucket", "b", when("StringNotLike", "s3:prefix", "a*")),
-		rule("Allow", "*", "s3:*", "*"),
-		rule("Allow", "*", "s3:*", "spike"),
-		rule("Allow", "*", "s3:*", "spike/s?stem/acl"),
-		rule("Allow", "*", "s3:*", "spike/system/acl"),
-		rule("Allow", "*", "s3:*", "b/"+strings.Repeat("a", 500)),
+		statementText("Deny", "*", "s3:*", "b/*"),
+		statementText("Deny", "*", "s3:*", "b/*", conditionJSON("Bool", "aws:SecureTransport", "true")),
+		statementText("Allow", "*", "s3:GetObject", "b/*"),
+		statementText("Allow", "*", "s3:PutObject", "b/*"),
+		statementText("Allow", "*", "s3:*", "b/*", conditionJSON("IpAddress", "aws:SourceIp", "::1")),
+		statementText("Allow", "*", "s3:*", "b/*", conditionJSON("StringLike", "s3:prefix", "a*")),
+		statementText("Allow", "*", "s3:ListBucket", "b", conditionJSON("StringNotLike", "s3:prefix", "a*")),
+		statementText("Allow", "*", "s3:*", "*"),
+		statementText("Allow", "*", "s3:*", "spike"),
+		statementText("Allow", "*", "s3:*", "spike/s?stem/acl"),
+		statementText("Allow", "*", "s3:*", "spike/system/acl"),
+		statementText("Allow", "*", "s3:*", "b/"+strings.Repeat("a", 500)),
 	} {
 		if got, err := parse(t, text).Translate("n"); secret.CodeOf(err) != secret.CodeInvalid {
 			t.Errorf("%s: %+v, %v", text, got, err)
@@ -32,14 +32,14 @@ func TestTranslateRefusesToWiden(t *testing.T) {
 
 func TestTranslateNamesWhatHasNoMeaning(t *testing.T) {
 	for _, text := range []string{
-		rule("Deny", "*", "s3:*", "b/*", when("Bool", "aws:SecureTransport", "false")),
-		rule("Allow", "*", "s3:*", "b/*", when("Bool", "aws:SecureTransport", "false")),
-		rule("Allow", "laptop", "s3:*", "b/*"),
-		rule("Allow", "*", "s3:PutBucketPolicy", "b"),
-		rule("Allow", "*", "s3:ListBucket", "b/*"),
-		rule("Allow", "*", "s3:Get*", "b"),
+		statementText("Deny", "*", "s3:*", "b/*", conditionJSON("Bool", "aws:SecureTransport", "false")),
+		statementText("Allow", "*", "s3:*", "b/*", conditionJSON("Bool", "aws:SecureTransport", "false")),
+		statementText("Allow", "laptop", "s3:*", "b/*"),
+		statementText("Allow", "*", "s3:PutBucketPolicy", "b"),
+		statementText("Allow", "*", "s3:ListBucket", "b/*"),
+		statementText("Allow", "*", "s3:Get*", "b"),
 	} {
-		if got, err := parse(t, text).Translate("n"); err != nil || got.Parts != nil || got.Notes == nil {
+		if got, err := parse(t, text).Translate("n"); err != nil || got.Policies != nil || got.Notes == nil {
 			t.Errorf("%s: %+v, %v", text, got, err)
 		}
 	}
@@ -48,10 +48,10 @@ func TestTranslateNamesWhatHasNoMeaning(t *testing.T) {
 func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 	random, allowed := rand.New(rand.NewPCG(3, 4)), 0
 	for range 400 {
-		id := "spiffe://td/" + word(random, "a.**?")
+		id := "spiffe://td/" + randomWord(random, "a.**?")
 		action := []string{"s3:*", "s3:Get*"}[random.IntN(2)]
-		p := parse(t, rule("Allow", id, action, "b/"+word(random, "ä./**?")),
-			rule("Allow", id, "s3:List*", "b", when("StringLike", "s3:prefix", word(random, "ä/?")+"*")))
+		p := parse(t, statementText("Allow", id, action, "b/"+randomWord(random, "ä./**?")),
+			statementText("Allow", id, "s3:List*", "b", conditionJSON("StringLike", "s3:prefix", randomWord(random, "ä/?")+"*")))
 		translation, err := p.Translate("n")
 		if err != nil && strings.Contains(err.Error(), "it matches no") { // such as "b//" or "spiffe://td/.."
 			continue
@@ -60,18 +60,18 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 			t.Fatal(err)
 		}
 		var parts []*policy.Compiled
-		for _, part := range translation.Parts {
+		for _, part := range translation.Policies {
 			compiled, err := policy.Compile(part)
-			if err != nil || !IsPartOf(part.Name, "n") || IsPartOf(part.Name, "n-s3") {
+			if err != nil || !IsTranslatedFrom(part.Name, "n") || IsTranslatedFrom(part.Name, "n-s3") {
 				t.Fatal(part, err)
 			}
 			parts = append(parts, compiled)
 		}
 		set := policy.NewSet(parts...)
 		for range 50 {
-			key, right := word(random, "ä./"), rights[random.IntN(len(rights))]
-			r := Request{SPIFFEID: "spiffe://td/" + word(random, "a./"), Action: right.actions[0],
-				Bucket: "b", Value: func(string) []string { return []string{key} }}
+			key, right := randomWord(random, "ä./"), actionsByPermission[random.IntN(len(actionsByPermission))]
+			r := Request{SPIFFEID: "spiffe://td/" + randomWord(random, "a./"), Action: right.actions[0],
+				Bucket: "b", ConditionValues: func(string) []string { return []string{key} }}
 			if right.right != secret.List {
 				r.Object = key
 			}

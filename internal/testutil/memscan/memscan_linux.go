@@ -11,20 +11,20 @@ import (
 	"strings"
 )
 
-// Part is the number of bytes that are searched for at once. It is half of a 32-byte key, and the
+// FragmentSize is the number of bytes that are searched for at once. It is half of a 32-byte key, and the
 // size of an AES round key.
-const Part = 16
+const FragmentSize = 16
 
 // Needles are byte strings to search for, in all forms in which Go's cryptography stores a key.
 type Needles struct {
-	parts map[uint64][]part // parts by their first eight bytes
+	fragments map[uint64][]fragment // parts by their first eight bytes
 	// Whether a part begins with these two bytes. Rejects most positions quickly.
-	first [1 << 16]bool
+	prefixFilter [1 << 16]bool
 }
 
-type part struct {
+type fragment struct {
 	name  string
-	bytes [Part]byte
+	bytes [FragmentSize]byte
 }
 
 // Add searches for each complete part of b in these forms:
@@ -35,26 +35,26 @@ type part struct {
 //   - with the two masks that HMAC applies to keys
 func (n *Needles) Add(name string, b []byte) {
 	n.AddExactly(name, b)
-	n.AddExactly(name+" reversed", swapped(b, len(b)))
-	n.AddExactly(name+" in words of 4", swapped(b, 4))
-	n.AddExactly(name+" in words of 8", swapped(b, 8))
-	n.AddExactly(name+" under the inner mask", masked(b, 0x36))
-	n.AddExactly(name+" under the outer mask", masked(b, 0x5c))
+	n.AddExactly(name+" reversed", swapBytes(b, len(b)))
+	n.AddExactly(name+" in words of 4", swapBytes(b, 4))
+	n.AddExactly(name+" in words of 8", swapBytes(b, 8))
+	n.AddExactly(name+" under the inner mask", xorMask(b, 0x36))
+	n.AddExactly(name+" under the outer mask", xorMask(b, 0x5c))
 }
 
 // AddExactly searches for each complete part of b, unchanged.
 func (n *Needles) AddExactly(name string, b []byte) {
-	if n.parts == nil {
-		n.parts = make(map[uint64][]part)
+	if n.fragments == nil {
+		n.fragments = make(map[uint64][]fragment)
 	}
-	for i := 0; i+Part <= len(b); i += Part {
+	for i := 0; i+FragmentSize <= len(b); i += FragmentSize {
 		key := binary.LittleEndian.Uint64(b[i:])
-		n.parts[key] = append(n.parts[key], part{fmt.Sprintf("%s, byte %d on", name, i), [Part]byte(b[i:])})
-		n.first[uint16(key)] = true
+		n.fragments[key] = append(n.fragments[key], fragment{fmt.Sprintf("%s, byte %d on", name, i), [FragmentSize]byte(b[i:])})
+		n.prefixFilter[uint16(key)] = true
 	}
 }
 
-func swapped(b []byte, word int) []byte {
+func swapBytes(b []byte, word int) []byte {
 	out := make([]byte, len(b))
 	for i := range b {
 		at := i / word * word
@@ -63,7 +63,7 @@ func swapped(b []byte, word int) []byte {
 	return out
 }
 
-func masked(b []byte, mask byte) []byte {
+func xorMask(b []byte, mask byte) []byte {
 	out := make([]byte, len(b))
 	for i := range b {
 		out[i] = b[i] ^ mask
@@ -76,7 +76,7 @@ type Hit struct {
 	Needle  string
 	Address uint64
 	Mapping string // line of the mapping in /proc/<pid>/maps
-	Around  []byte // some bytes before and after the position
+	Context []byte // some bytes before and after the position
 }
 
 // String describes the position, but not the bytes.
@@ -96,13 +96,13 @@ func Find(pid int, n *Needles) (hits []Hit, searched int64, err error) {
 		return nil, 0, err
 	}
 	defer pages.Close()
-	mappings, err := resident(pid)
+	mappings, err := residentMappings(pid)
 	if err != nil {
 		return nil, 0, err
 	}
 	for _, m := range mappings {
-		err := m.present(pages, func(from, to uint64) error {
-			b := make([]byte, to-from+Part-1) // includes the first bytes of the next range
+		err := m.forEachPresentRange(pages, func(from, to uint64) error {
+			b := make([]byte, to-from+FragmentSize-1) // includes the first bytes of the next range
 			got, err := memory.ReadAt(b, int64(from))
 			if err != nil && got == 0 {
 				return nil // unmapped in the meantime
@@ -121,12 +121,12 @@ func Find(pid int, n *Needles) (hits []Hit, searched int64, err error) {
 }
 
 func (n *Needles) search(b []byte, found func(name string, at int)) {
-	for i := 0; i+Part <= len(b); i++ {
-		if !n.first[uint16(b[i])|uint16(b[i+1])<<8] {
+	for i := 0; i+FragmentSize <= len(b); i++ {
+		if !n.prefixFilter[uint16(b[i])|uint16(b[i+1])<<8] {
 			continue
 		}
-		for _, p := range n.parts[binary.LittleEndian.Uint64(b[i:])] {
-			if p.bytes == [Part]byte(b[i:]) {
+		for _, p := range n.fragments[binary.LittleEndian.Uint64(b[i:])] {
+			if p.bytes == [FragmentSize]byte(b[i:]) {
 				found(p.name, i)
 			}
 		}
@@ -139,8 +139,8 @@ type mapping struct {
 	line     string
 }
 
-// resident lists the readable mappings that have pages in memory.
-func resident(pid int) (list []mapping, err error) {
+// residentMappings lists the readable mappings that have pages in memory.
+func residentMappings(pid int) (list []mapping, err error) {
 	f, err := os.Open(fmt.Sprintf("/proc/%d/smaps", pid))
 	if err != nil {
 		return nil, err
@@ -166,15 +166,15 @@ func resident(pid int) (list []mapping, err error) {
 }
 
 const (
-	pageSize = 4096
-	atOnce   = 1024 // number of pages that are read at once, and of entries in pagemap
+	pageSize     = 4096
+	pagesPerRead = 1024 // number of pages that are read at once, and of entries in pagemap
 )
 
-// present calls each for the ranges of m whose pages are in memory or swapped out.
-func (m mapping) present(pages io.ReaderAt, each func(from, to uint64) error) error {
-	entries := make([]byte, atOnce*8)
+// forEachPresentRange calls each for the ranges of m whose pages are in memory or swapped out.
+func (m mapping) forEachPresentRange(pages io.ReaderAt, each func(from, to uint64) error) error {
+	entries := make([]byte, pagesPerRead*8)
 	for at := m.from; at < m.to; {
-		count := min((m.to-at)/pageSize, atOnce)
+		count := min((m.to-at)/pageSize, pagesPerRead)
 		if _, err := pages.ReadAt(entries[:count*8], int64(at/pageSize*8)); err != nil {
 			return fmt.Errorf("memscan: reading about the pages of %s: %w", m.line, err)
 		}

@@ -25,19 +25,19 @@ import (
 	"github.com/spike-ha/spike-ha/seal/keeper"
 )
 
-// Domain is the trust domain of test clusters.
-const Domain = "example.org"
+// TrustDomain is the trust domain of test clusters.
+const TrustDomain = "example.org"
 
-// Patience is the longest time for every wait. It is long because test machines are busy.
-const Patience = 2 * time.Minute
+// Timeout is the longest time for every wait. It is long because test machines are busy.
+const Timeout = 2 * time.Minute
 
 // Options configures a cluster. Zero values mean three peers and three Keepers.
 type Options struct {
 	Peers, Keepers int
 	// Configure changes the configuration of a peer before its first start.
 	Configure func(i int, c *node.Config)
-	// SVIDLife is the life of the SVIDs. 0 means an hour.
-	SVIDLife time.Duration
+	// SVIDTTL is the life of the SVIDs. 0 means an hour.
+	SVIDTTL time.Duration
 	// Log, if set, also receives the log of the peers.
 	Log slog.Handler
 }
@@ -50,19 +50,19 @@ type Cluster struct {
 
 	options Options
 	log     *slog.Logger
-	peers   []*peer
-	keepers []*held
+	peers   []*testPeer
+	keepers []*testKeeper
 	mu      sync.Mutex
 	sources []*identity.Source
 }
 
-type peer struct {
-	cfg      node.Config
-	api, rpc string // addresses, which stay the same after restarts
-	node     *node.Node
+type testPeer struct {
+	cfg                     node.Config
+	apiAddress, peerAddress string // addresses, which stay the same after restarts
+	node                    *node.Node
 }
 
-type held struct {
+type testKeeper struct {
 	name, address string
 	stop          context.CancelFunc
 	done          chan struct{}
@@ -91,13 +91,13 @@ func New(t testing.TB, o Options) *Cluster {
 	c := &Cluster{T: t, Dir: dir, options: o, log: slog.New(log)}
 	ctx, cancel := context.WithCancel(context.Background())
 	t.Cleanup(cancel)
-	c.Authority, err = devca.Serve(ctx, devca.Options{Dir: filepath.Join(dir, "id"), TrustDomain: Domain, TTL: o.SVIDLife, Logger: slog.New(slog.DiscardHandler)})
+	c.Authority, err = devca.Serve(ctx, devca.Options{Dir: filepath.Join(dir, "id"), TrustDomain: TrustDomain, TTL: o.SVIDTTL, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(c.Authority.Close)
 	for i := range o.Keepers {
-		k := &held{name: fmt.Sprintf("keeper-%d", i+1)}
+		k := &testKeeper{name: fmt.Sprintf("keeper-%d", i+1)}
 		c.keepers = append(c.keepers, k)
 		c.StartKeeper(i)
 	}
@@ -109,7 +109,7 @@ func New(t testing.TB, o Options) *Cluster {
 		all = append(all, fmt.Sprintf("nexus-%d=%s", i+1, pair[1].Addr()))
 	}
 	for i := range o.Peers {
-		c.place(listeners[i], func(cfg *node.Config) { cfg.Peers = strings.Join(all, ",") })
+		c.addPeer(listeners[i], func(cfg *node.Config) { cfg.Peers = strings.Join(all, ",") })
 	}
 	for i := range c.peers {
 		c.Start(i)
@@ -128,15 +128,15 @@ func New(t testing.TB, o Options) *Cluster {
 	return c
 }
 
-// place prepares the next peer, without starting it.
-func (c *Cluster) place(listeners [2]net.Listener, list func(*node.Config)) {
+// addPeer prepares the next peer, without starting it.
+func (c *Cluster) addPeer(listeners [2]net.Listener, list func(*node.Config)) {
 	i := len(c.peers)
-	cfg := node.Default()
+	cfg := node.DefaultConfig()
 	cfg.ID = fmt.Sprintf("nexus-%d", i+1)
 	cfg.DataDir = filepath.Join(c.Dir, cfg.ID)
-	cfg.TrustRoot, cfg.Development = Domain, true
+	cfg.TrustRoot, cfg.Development = TrustDomain, true
 	cfg.Heartbeat = time.Second // keeps the leader stable on a busy machine with the race detector
-	cfg.EndpointSocket = c.Socket("/spike/nexus/" + cfg.ID)
+	cfg.EndpointSocket = c.WorkloadSocket("/spike/nexus/" + cfg.ID)
 	cfg.APIListener, cfg.PeerListener = listeners[0], listeners[1]
 	var keepers []string
 	for _, k := range c.keepers {
@@ -147,29 +147,29 @@ func (c *Cluster) place(listeners [2]net.Listener, list func(*node.Config)) {
 	if c.options.Configure != nil {
 		c.options.Configure(i, &cfg)
 	}
-	c.peers = append(c.peers, &peer{cfg: cfg, api: listeners[0].Addr().String(), rpc: listeners[1].Addr().String()})
+	c.peers = append(c.peers, &testPeer{cfg: cfg, apiAddress: listeners[0].Addr().String(), peerAddress: listeners[1].Addr().String()})
 }
 
-// Join starts another peer that wants to join the cluster. It returns the peer's number, its id
+// StartJoiningPeer starts another peer that wants to join the cluster. It returns the peer's number, its id
 // and the address of its peer port. The peer waits until it is added.
-func (c *Cluster) Join() (i int, id, address string) {
+func (c *Cluster) StartJoiningPeer() (i int, id, address string) {
 	c.T.Helper()
 	i = len(c.peers)
 	var present []string
 	for _, p := range c.peers {
-		present = append(present, p.cfg.ID+"="+p.rpc)
+		present = append(present, p.cfg.ID+"="+p.peerAddress)
 	}
-	c.place([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) { cfg.Join = strings.Join(present, ",") })
+	c.addPeer([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) { cfg.Join = strings.Join(present, ",") })
 	c.Start(i)
-	return i, c.peers[i].cfg.ID, c.peers[i].rpc
+	return i, c.peers[i].cfg.ID, c.peers[i].peerAddress
 }
 
-// Booted starts a cluster, gives it its root key and waits until all peers serve.
-func Booted(t testing.TB, o Options) *Cluster {
+// NewBootstrapped starts a cluster, gives it its root key and waits until all peers serve.
+func NewBootstrapped(t testing.TB, o Options) *Cluster {
 	t.Helper()
 	c := New(t, o)
 	c.Bootstrap()
-	c.Ready()
+	c.WaitReady()
 	return c
 }
 
@@ -187,14 +187,14 @@ func Listen(t testing.TB, address string) net.Listener {
 // Eventually waits until check returns nil.
 func Eventually(t testing.TB, what string, check func() error) {
 	t.Helper()
-	deadline := time.Now().Add(Patience)
+	deadline := time.Now().Add(Timeout)
 	for {
 		err := check()
 		if err == nil {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("%s: not within %s: %v", what, Patience, err)
+			t.Fatalf("%s: not within %s: %v", what, Timeout, err)
 		}
 		time.Sleep(20 * time.Millisecond) // a poll, not a synchronisation: the deadline above decides
 	}
@@ -213,7 +213,7 @@ func (c *Cluster) TryStart(i int) (err error) {
 	c.T.Helper()
 	p := c.peers[i]
 	if p.cfg.APIListener == nil {
-		p.cfg.APIListener, p.cfg.PeerListener = Listen(c.T, p.api), Listen(c.T, p.rpc)
+		p.cfg.APIListener, p.cfg.PeerListener = Listen(c.T, p.apiAddress), Listen(c.T, p.peerAddress)
 	}
 	p.node, err = node.Start(context.Background(), p.cfg, c.log.With("peer", p.cfg.ID))
 	if err != nil {
@@ -231,7 +231,7 @@ func (c *Cluster) Stop(i int) {
 	if p.node == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
 	defer cancel()
 	if err := p.node.Stop(ctx); err != nil {
 		c.T.Errorf("stopping %s: %v", p.cfg.ID, err)
@@ -249,10 +249,10 @@ func (c *Cluster) DataDir(i int) string { return c.peers[i].cfg.DataDir }
 func (c *Cluster) Configure(i int, change func(*node.Config)) { change(&c.peers[i].cfg) }
 
 // Address returns the API address of peer i.
-func (c *Cluster) Address(i int) string { return "https://" + c.peers[i].api }
+func (c *Cluster) Address(i int) string { return "https://" + c.peers[i].apiAddress }
 
 // PeerAddress returns the address of peer i's peer port.
-func (c *Cluster) PeerAddress(i int) string { return c.peers[i].rpc }
+func (c *Cluster) PeerAddress(i int) string { return c.peers[i].peerAddress }
 
 // KeeperAddress returns the address of Keeper i.
 func (c *Cluster) KeeperAddress(i int) string { return c.keepers[i].address }
@@ -265,8 +265,8 @@ func (c *Cluster) Addresses() (list []string) {
 	return list
 }
 
-// Leader waits for a leader and returns its number.
-func (c *Cluster) Leader() (leader int) {
+// WaitLeader waits for a leader and returns its number.
+func (c *Cluster) WaitLeader() (leader int) {
 	c.T.Helper()
 	Eventually(c.T, "a leader", func() error {
 		for i, p := range c.peers {
@@ -292,8 +292,8 @@ func (c *Cluster) StartKeeper(i int) {
 	}
 	l := Listen(c.T, k.address)
 	k.address = l.Addr().String()
-	source := c.Source("/spike/keeper/" + k.name)
-	domain := []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(Domain)}
+	source := c.IdentitySource("/spike/keeper/" + k.name)
+	domain := []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)}
 	server := keeper.NewServer(keeper.ServerOptions{Trust: keeper.Trust{Nexus: domain, Bootstrap: domain}, Logger: c.log.With("keeper", k.name)})
 	var ctx context.Context
 	ctx, k.stop = context.WithCancel(context.Background())
@@ -343,11 +343,11 @@ func (c *Cluster) HangKeeper(i int) {
 	})
 }
 
-// Keeper returns a client of Keeper i with the identity at path.
-func (c *Cluster) Keeper(i int, path string) *keeper.Client {
+// KeeperClient returns a client of KeeperClient i with the identity at path.
+func (c *Cluster) KeeperClient(i int, path string) *keeper.Client {
 	c.T.Helper()
-	k, err := keeper.NewClient(keeper.ClientOptions{Name: c.keepers[i].name, URL: "https://" + c.keepers[i].address, Source: c.Source(path),
-		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(Domain)}})
+	k, err := keeper.NewClient(keeper.ClientOptions{Name: c.keepers[i].name, URL: "https://" + c.keepers[i].address, Source: c.IdentitySource(path),
+		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(TrustDomain)}})
 	if err != nil {
 		c.T.Fatal(err)
 	}
@@ -355,8 +355,8 @@ func (c *Cluster) Keeper(i int, path string) *keeper.Client {
 	return k
 }
 
-// Socket returns the Workload API socket of an identity. It creates the identity if necessary.
-func (c *Cluster) Socket(path string) string {
+// WorkloadSocket returns the Workload API socket of an identity. It creates the identity if necessary.
+func (c *Cluster) WorkloadSocket(path string) string {
 	c.T.Helper()
 	socket, err := c.Authority.Add(path)
 	if err != nil {
@@ -365,10 +365,10 @@ func (c *Cluster) Socket(path string) string {
 	return socket
 }
 
-// Source opens an identity.
-func (c *Cluster) Source(path string) *identity.Source {
+// IdentitySource opens an identity.
+func (c *Cluster) IdentitySource(path string) *identity.Source {
 	c.T.Helper()
-	s, err := identity.Open(context.Background(), identity.Options{Socket: c.Socket(path), Timeout: Patience})
+	s, err := identity.Open(context.Background(), identity.Options{Socket: c.WorkloadSocket(path), Timeout: Timeout})
 	if err != nil {
 		c.T.Fatal(err)
 	}
@@ -378,8 +378,8 @@ func (c *Cluster) Source(path string) *identity.Source {
 	return s
 }
 
-// Role returns the SPIFFE path of an operator's role.
-func Role(role string) string { return "/spike/pilot/role/" + role }
+// RolePath returns the SPIFFE path of an operator's role.
+func RolePath(role string) string { return "/spike/pilot/role/" + role }
 
 // Client returns a client with the identity at path. It asks only the given peers, or all if
 // there are none.
@@ -392,7 +392,7 @@ func (c *Cluster) Client(path string, peers ...int) *client.Client {
 			addresses = append(addresses, c.Address(i))
 		}
 	}
-	cl, err := client.New(client.Config{Addresses: addresses, TLS: c.Source(path).Client(Anyone), Patience: Patience})
+	cl, err := client.New(client.Config{Addresses: addresses, TLS: c.IdentitySource(path).Client(AllowAnyID), Timeout: Timeout})
 	if err != nil {
 		c.T.Fatal(err)
 	}
@@ -400,8 +400,8 @@ func (c *Cluster) Client(path string, peers ...int) *client.Client {
 	return cl
 }
 
-// Anyone accepts every identity of the test's authority.
-func Anyone(spiffeid.ID) error { return nil }
+// AllowAnyID accepts every identity of the test's authority.
+func AllowAnyID(spiffeid.ID) error { return nil }
 
 // Bootstrap gives the cluster its root key.
 func (c *Cluster) Bootstrap() {
@@ -411,8 +411,8 @@ func (c *Cluster) Bootstrap() {
 	}
 }
 
-// Ready waits until every running peer serves.
-func (c *Cluster) Ready() {
+// WaitReady waits until every running peer serves.
+func (c *Cluster) WaitReady() {
 	c.T.Helper()
 	for i, p := range c.peers {
 		if p.node != nil {
@@ -424,5 +424,5 @@ func (c *Cluster) Ready() {
 			})
 		}
 	}
-	c.Leader()
+	c.WaitLeader()
 }

@@ -32,21 +32,21 @@ const (
 	NotImplemented Fault = "501 NotImplemented"
 	Denied         Fault = "403 AccessDenied"
 	Locked         Fault = "403 AccessDenied, and why"
-	Skewed         Fault = "403 RequestTimeTooSkewed"
+	ClockSkewed    Fault = "403 RequestTimeTooSkewed"
 	Full           Fault = "507 InsufficientStorage"
 	ResetBefore    Fault = "the connection is reset and nothing was done"
 	ResetAfter     Fault = "it was done and the connection is reset"
 	FailedAfter    Fault = "it was done and the answer is 500" // "failed but persisted"
 	// This also happens after a retry that the caller does not know of.
-	TakenAfter Fault = "it was done and the answer is 412"
-	Hang       Fault = "no answer, and nothing was done"
-	HangAfter  Fault = "it was done and there is no answer"
-	HangInBody Fault = "the answer stops half way"
-	Torn       Fault = "the answer breaks off half way"
-	Short      Fault = "the answer is half of it, and says that this is all"
-	Flipped    Fault = "one bit of the answer is another"
-	Late       Fault = "it was done and the answer comes seconds later"
-	StaleList  Fault = "a list is answered as it was when first asked for"
+	PreconditionFailedAfter Fault = "it was done and the answer is 412"
+	Hang                    Fault = "no answer, and nothing was done"
+	HangAfter               Fault = "it was done and there is no answer"
+	HangInBody              Fault = "the answer stops half way"
+	TruncatedBody           Fault = "the answer breaks off half way"
+	ShortBody               Fault = "the answer is half of it, and says that this is all"
+	FlippedBit              Fault = "one bit of the answer is another"
+	DelayedResponse         Fault = "it was done and the answer comes seconds later"
+	StaleList               Fault = "a list is answered as it was when first asked for"
 )
 
 // Rule selects requests, and the fault that they get.
@@ -65,17 +65,17 @@ type Rule struct {
 // with the proxy's name as its host.
 type Proxy struct {
 	*Server
-	back  string // address of the server
-	next  *http.Transport
-	front *httptest.Server
-	ended chan struct{} // closed when the proxy ends
+	backendAddress string // address of the server
+	next           *http.Transport
+	front          *httptest.Server
+	ended          chan struct{} // closed when the proxy ends
 
 	mu    sync.Mutex // guards the fields below
 	rng   *rand.Rand
 	rules []*rule
-	lists map[string]*answer // first answer to each list request
+	lists map[string]*cannedResponse // first answer to each list request
 	// Removes objects that would make a conditional PUT fail. Nil when conditions are respected.
-	deaf *s3.Client
+	overwriteClient *s3.Client
 }
 
 type rule struct {
@@ -83,7 +83,7 @@ type rule struct {
 	seen, hit int
 }
 
-type answer struct {
+type cannedResponse struct {
 	status int
 	header http.Header
 	body   []byte
@@ -93,18 +93,18 @@ type answer struct {
 // with the test.
 func (s *Server) Proxy(t testing.TB, seed uint64, rules ...Rule) *Proxy {
 	t.Helper()
-	p, err := s.Front("127.0.0.1:0", seed)
+	p, err := s.StartProxy("127.0.0.1:0", seed)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(p.Close)
-	p.Do(rules...)
+	p.SetRules(rules...)
 	return p
 }
 
-// Front starts a proxy at the given address, for programs. The server's certificate must be valid
+// StartProxy starts a proxy at the given address, for programs. The server's certificate must be valid
 // for that address.
-func (s *Server) Front(address string, seed uint64) (*Proxy, error) {
+func (s *Server) StartProxy(address string, seed uint64) (*Proxy, error) {
 	transport, err := s.transport()
 	if err != nil {
 		return nil, err
@@ -120,7 +120,7 @@ func (s *Server) Front(address string, seed uint64) (*Proxy, error) {
 	}
 	server := *s
 	server.Address = listener.Addr().String()
-	p := &Proxy{Server: &server, back: s.Address, next: transport, ended: make(chan struct{}), rng: rand.New(rand.NewPCG(seed, seed)), lists: map[string]*answer{}}
+	p := &Proxy{Server: &server, backendAddress: s.Address, next: transport, ended: make(chan struct{}), rng: rand.New(rand.NewPCG(seed, seed)), lists: map[string]*cannedResponse{}}
 	p.front = &httptest.Server{Listener: listener, TLS: &tls.Config{Certificates: []tls.Certificate{cert}},
 		// The error log would only have errors that clients cause.
 		Config: &http.Server{Handler: p, ErrorLog: log.New(io.Discard, "", 0)}}
@@ -136,8 +136,8 @@ func (p *Proxy) Close() {
 	p.next.CloseIdleConnections()
 }
 
-// Do replaces the rules.
-func (p *Proxy) Do(rules ...Rule) {
+// SetRules replaces the rules.
+func (p *Proxy) SetRules(rules ...Rule) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.rules = nil
@@ -146,9 +146,9 @@ func (p *Proxy) Do(rules ...Rule) {
 	}
 }
 
-// Add appends rules, and initialises the random choices again from seed. end removes these rules.
+// AddRules appends rules, and initialises the random choices again from seed. end removes these rules.
 // hit returns the number of requests that got one of their faults so far.
-func (p *Proxy) Add(seed uint64, rules ...Rule) (end func(), hit func() int) {
+func (p *Proxy) AddRules(seed uint64, rules ...Rule) (end func(), hit func() int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.rng = rand.New(rand.NewPCG(seed, seed))
@@ -179,7 +179,7 @@ func (p *Proxy) IgnoreConditions(t testing.TB) {
 	client := p.Client(t)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.deaf = client
+	p.overwriteClient = client
 }
 
 // Hits returns the number of requests that got a fault, and the number of requests that the rules'
@@ -215,8 +215,8 @@ func (p *Proxy) match(r *http.Request) Rule {
 	return Rule{}
 }
 
-// latest is the longest delay of the fault Late.
-const latest = 4 * time.Second
+// maxResponseDelay is the longest delay of the fault DelayedResponse.
+const maxResponseDelay = 4 * time.Second
 
 // ServeHTTP forwards a request to the server, unless a fault prevents it.
 func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
@@ -225,42 +225,42 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		rule.Before()
 	}
 	fault := rule.Fault
-	if r, is := refusals[fault]; is && !r.after {
-		r.answer(w, req)
+	if r, is := errorResponses[fault]; is && !r.isAfterForward {
+		r.write(w, req)
 		return
 	}
 	switch fault {
 	case ResetBefore:
-		reset(w)
+		resetConn(w)
 	case Hang:
 		p.hang(req)
 	}
-	a, err := p.pass(req)
+	a, err := p.forward(req)
 	if err != nil { // the client or the server has closed the connection
 		panic(http.ErrAbortHandler)
 	}
-	if r, is := refusals[fault]; is {
-		r.answer(w, req)
+	if r, is := errorResponses[fault]; is {
+		r.write(w, req)
 		return
 	}
 	body := a.body
 	switch fault {
 	case ResetAfter:
-		reset(w)
+		resetConn(w)
 	case HangAfter:
 		p.hang(req)
-	case Short, Torn, HangInBody:
+	case ShortBody, TruncatedBody, HangInBody:
 		body = body[:len(body)/2]
-	case Flipped:
+	case FlippedBit:
 		if len(body) > 0 {
 			p.mu.Lock()
 			at := p.rng.IntN(8 * len(body))
 			p.mu.Unlock()
 			body[at/8] ^= 1 << (at % 8)
 		}
-	case Late:
+	case DelayedResponse:
 		p.mu.Lock()
-		late := time.Duration(p.rng.Int64N(int64(latest)))
+		late := time.Duration(p.rng.Int64N(int64(maxResponseDelay)))
 		p.mu.Unlock()
 		select {
 		case <-time.After(late):
@@ -268,14 +268,14 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 			panic(http.ErrAbortHandler)
 		}
 	case StaleList:
-		body = p.first(req, a).body
+		body = p.firstListResponse(req, a).body
 	}
 	for name, values := range a.header {
 		w.Header()[name] = values
 	}
 	if req.Method != http.MethodHead && a.status != http.StatusNoContent {
 		size := len(body)
-		if fault == Torn || fault == HangInBody {
+		if fault == TruncatedBody || fault == HangInBody {
 			size = len(a.body)
 		}
 		w.Header().Set("Content-Length", strconv.Itoa(size))
@@ -283,7 +283,7 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	w.WriteHeader(a.status)
 	w.Write(body)
 	switch fault {
-	case Torn:
+	case TruncatedBody:
 		w.(http.Flusher).Flush()
 		panic(http.ErrAbortHandler)
 	case HangInBody:
@@ -292,10 +292,10 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	}
 }
 
-// pass forwards a request to the server and returns its answer.
-func (p *Proxy) pass(r *http.Request) (*answer, error) {
+// forward forwards a request to the server and returns its answer.
+func (p *Proxy) forward(r *http.Request) (*cannedResponse, error) {
 	p.mu.Lock()
-	deaf := p.deaf
+	deaf := p.overwriteClient
 	p.mu.Unlock()
 	if deaf != nil && r.Header.Get("If-None-Match") != "" {
 		bucket, name, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
@@ -304,7 +304,7 @@ func (p *Proxy) pass(r *http.Request) (*answer, error) {
 		}
 	}
 	out := r.Clone(r.Context())
-	out.RequestURI, out.URL.Scheme, out.URL.Host = "", "https", p.back
+	out.RequestURI, out.URL.Scheme, out.URL.Host = "", "https", p.backendAddress
 	if r.ContentLength == 0 {
 		out.Body = nil
 	}
@@ -317,20 +317,20 @@ func (p *Proxy) pass(r *http.Request) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &answer{response.StatusCode, response.Header, body}
+	a := &cannedResponse{response.StatusCode, response.Header, body}
 	if r.URL.Query().Get("list-type") != "" && a.status == http.StatusOK {
-		p.first(r, a)
+		p.firstListResponse(r, a)
 	}
 	return a, nil
 }
 
-// first returns the first answer to a list request.
-func (p *Proxy) first(r *http.Request, a *answer) *answer {
+// firstListResponse returns the first answer to a list request.
+func (p *Proxy) firstListResponse(r *http.Request, a *cannedResponse) *cannedResponse {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	key := r.URL.String()
 	if p.lists[key] == nil {
-		p.lists[key] = &answer{a.status, a.header, bytes.Clone(a.body)}
+		p.lists[key] = &cannedResponse{a.status, a.header, bytes.Clone(a.body)}
 	}
 	return p.lists[key]
 }
@@ -346,27 +346,27 @@ func (p *Proxy) hang(r *http.Request) {
 	panic(http.ErrAbortHandler)
 }
 
-// refusal is an error answer of a store.
-type refusal struct {
-	status        int
-	code, message string
-	after         bool // the request was carried out first
+// errorResponse is an error answer of a store.
+type errorResponse struct {
+	status         int
+	code, message  string
+	isAfterForward bool // the request was carried out first
 }
 
-var refusals = map[Fault]refusal{
-	SlowDown:       {status: http.StatusServiceUnavailable, code: "SlowDown"},
-	Internal:       {status: http.StatusInternalServerError, code: "InternalError"},
-	Conflict:       {status: http.StatusConflict, code: "ConditionalRequestConflict"},
-	NotImplemented: {status: http.StatusNotImplemented, code: "NotImplemented"},
-	Denied:         {status: http.StatusForbidden, code: "AccessDenied"},
-	Locked:         {status: http.StatusForbidden, code: "AccessDenied", message: "Access Denied because object protected by object lock."},
-	Full:           {status: http.StatusInsufficientStorage, code: "InsufficientStorage"},
-	Skewed:         {status: http.StatusForbidden, code: "RequestTimeTooSkewed"},
-	FailedAfter:    {status: http.StatusInternalServerError, code: "InternalError", after: true},
-	TakenAfter:     {status: http.StatusPreconditionFailed, code: "PreconditionFailed", after: true},
+var errorResponses = map[Fault]errorResponse{
+	SlowDown:                {status: http.StatusServiceUnavailable, code: "SlowDown"},
+	Internal:                {status: http.StatusInternalServerError, code: "InternalError"},
+	Conflict:                {status: http.StatusConflict, code: "ConditionalRequestConflict"},
+	NotImplemented:          {status: http.StatusNotImplemented, code: "NotImplemented"},
+	Denied:                  {status: http.StatusForbidden, code: "AccessDenied"},
+	Locked:                  {status: http.StatusForbidden, code: "AccessDenied", message: "Access Denied because object protected by object lock."},
+	Full:                    {status: http.StatusInsufficientStorage, code: "InsufficientStorage"},
+	ClockSkewed:             {status: http.StatusForbidden, code: "RequestTimeTooSkewed"},
+	FailedAfter:             {status: http.StatusInternalServerError, code: "InternalError", isAfterForward: true},
+	PreconditionFailedAfter: {status: http.StatusPreconditionFailed, code: "PreconditionFailed", isAfterForward: true},
 }
 
-func (e refusal) answer(w http.ResponseWriter, r *http.Request) {
+func (e errorResponse) write(w http.ResponseWriter, r *http.Request) {
 	io.Copy(io.Discard, r.Body)
 	body := fmt.Sprintf("<?xml version=\"1.0\"?><Error><Code>%s</Code><Message>%s</Message></Error>", e.code, e.message)
 	w.Header().Set("Content-Type", "application/xml")
@@ -377,8 +377,8 @@ func (e refusal) answer(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// reset resets a connection without closing it in order.
-func reset(w http.ResponseWriter) {
+// resetConn resets a connection without closing it in order.
+func resetConn(w http.ResponseWriter) {
 	c, _, err := w.(http.Hijacker).Hijack()
 	if err == nil {
 		raw := c.(*tls.Conn).NetConn()

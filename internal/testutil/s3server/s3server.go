@@ -2,7 +2,7 @@
 // loopback interface with TLS and its own authority. It is versitygw, built from the module in
 // tools/s3. With the build tag minio, it is minio, built from tools/minio.
 //
-// A Proxy in front of the server injects the faults of real stores. Programs use Run and Front, and
+// A Proxy in front of the server injects the faults of real stores. Programs use Run and StartProxy, and
 // must close the results. Tests use Start and Server.Proxy, which end with the test.
 package s3server
 
@@ -49,8 +49,8 @@ type Server struct {
 	stop func() // ends the server; shared by all copies of a Server
 }
 
-// built returns the path of the server's program in Go's build cache. The first call builds it.
-var built = sync.OnceValues(func() (string, error) {
+// buildOnce returns the path of the server's program in Go's build cache. The first call builds it.
+var buildOnce = sync.OnceValues(func() (string, error) {
 	root, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/spike-ha/spike-ha").Output()
 	if err != nil {
 		return "", fmt.Errorf("finding the repository: %w", err)
@@ -68,7 +68,7 @@ var built = sync.OnceValues(func() (string, error) {
 
 // Build builds the server's program. The first build takes minutes. Run also builds it when needed.
 func Build() error {
-	_, err := built()
+	_, err := buildOnce()
 	return err
 }
 
@@ -89,13 +89,13 @@ func Start(t testing.TB, env ...string) *Server {
 func Run(dir string, hosts ...net.IP) (*Server, error) { return run(dir, nil, hosts) }
 
 func run(dir string, env []string, hosts []net.IP) (*Server, error) {
-	path, err := built()
+	path, err := buildOnce()
 	if err != nil {
 		return nil, err
 	}
 	s := &Server{CA: filepath.Join(dir, "ca.pem"), Access: "root", Secret: "secret-of-root-in-tests", Data: filepath.Join(dir, "data")}
 	cert, key := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
-	if err := errors.Join(os.Mkdir(s.Data, 0o700), os.Mkdir(filepath.Join(dir, "versions"), 0o700), os.Mkdir(filepath.Join(dir, "iam"), 0o700), certify(s.CA, cert, key, hosts...), s.keep("root")); err != nil {
+	if err := errors.Join(os.Mkdir(s.Data, 0o700), os.Mkdir(filepath.Join(dir, "versions"), 0o700), os.Mkdir(filepath.Join(dir, "iam"), 0o700), writeCertificates(s.CA, cert, key, hosts...), s.writeCredentials("root")); err != nil {
 		return nil, err
 	}
 	for range 5 { // another process may take the port before the server listens
@@ -145,7 +145,7 @@ func (s *Server) start(path, dir, cert, key string, env []string) error {
 			return response.Body.Close()
 		}
 		if child.Info().State == process.Died {
-			err = fmt.Errorf("the S3 server ended: %s: %s", child.Info().Detail, child.LastWords())
+			err = fmt.Errorf("the S3 server ended: %s: %s", child.Info().Detail, child.LastLogLine())
 		} else if ctx.Err() == nil {
 			time.Sleep(20 * time.Millisecond)
 			continue
@@ -175,10 +175,10 @@ func (s *Server) Client(t testing.TB) *s3.Client {
 		t.Fatal(err)
 	}
 	t.Cleanup(transport.CloseIdleConnections)
-	return s.over(transport)
+	return s.newClient(transport)
 }
 
-func (s *Server) over(transport *http.Transport) *s3.Client {
+func (s *Server) newClient(transport *http.Transport) *s3.Client {
 	return s3.New(s3.Options{
 		BaseEndpoint: aws.String("https://" + s.Address), Region: "us-east-1", UsePathStyle: true, HTTPClient: &http.Client{Transport: transport},
 		Credentials: aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
@@ -200,7 +200,7 @@ func (s *Server) MakeBucket(ctx context.Context, name string) (string, error) {
 		return "", err
 	}
 	defer transport.CloseIdleConnections()
-	_, err = s.over(transport).CreateBucket(ctx, &s3.CreateBucketInput{Bucket: &name})
+	_, err = s.newClient(transport).CreateBucket(ctx, &s3.CreateBucketInput{Bucket: &name})
 	return s.URL(name), err
 }
 
@@ -232,19 +232,19 @@ func (s *Server) URL(bucket string) string {
 	return "s3://" + bucket + "?" + options.Encode()
 }
 
-// As returns the server with other credentials. The server need not know them.
-func (s *Server) As(t testing.TB, access, secret string) *Server {
+// WithCredentials returns the server with other credentials. The server need not know them.
+func (s *Server) WithCredentials(t testing.TB, access, secret string) *Server {
 	t.Helper()
 	as := *s
 	as.Access, as.Secret = access, secret
-	if err := as.keep(access); err != nil {
+	if err := as.writeCredentials(access); err != nil {
 		t.Fatal(err)
 	}
 	return &as
 }
 
-// keep writes the credentials to their file.
-func (s *Server) keep(name string) error {
+// writeCredentials writes the credentials to their file.
+func (s *Server) writeCredentials(name string) error {
 	f, err := os.CreateTemp(filepath.Dir(s.CA), "credentials-"+name+"-")
 	if err != nil {
 		return err
@@ -254,8 +254,8 @@ func (s *Server) keep(name string) error {
 	return errors.Join(err, f.Close())
 }
 
-// certify creates an authority, and a certificate for the loopback interface and for hosts.
-func certify(ca, cert, key string, hosts ...net.IP) error {
+// writeCertificates creates an authority, and a certificate for the loopback interface and for hosts.
+func writeCertificates(ca, cert, key string, hosts ...net.IP) error {
 	authority, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return err

@@ -22,11 +22,11 @@ func (s *Server) command(path, dir, cert, key string) (*exec.Cmd, error) {
 // until a policy permits it.
 func (s *Server) User(t testing.TB, name string) *Server {
 	t.Helper()
-	path, err := built()
+	path, err := buildOnce()
 	if err != nil {
 		t.Fatal(err)
 	}
-	user := s.As(t, name, "secret-of-"+name)
+	user := s.WithCredentials(t, name, "secret-of-"+name)
 	cmd := exec.Command(path, "admin", "--endpoint-url", "https://"+s.Address, "--allow-insecure", "create-user",
 		"--access", user.Access, "--secret", user.Secret, "--role", "user")
 	cmd.Env = append(os.Environ(), "ADMIN_ACCESS_KEY_ID="+s.Access, "ADMIN_SECRET_ACCESS_KEY="+s.Secret)

@@ -20,26 +20,26 @@ import (
 	"sync/atomic"
 )
 
-// collections is the number of garbage collections after which newly unreachable objects are
+// gcCycles is the number of garbage collections after which newly unreachable objects are
 // zeroed. A sync.Pool keeps its objects for two of them.
-const collections = 3
+const gcCycles = 3
 
-// asked counts the calls of Soon that are not handled yet.
-var asked atomic.Int64
+// pendingRequests counts the calls of ScheduleGC that are not handled yet.
+var pendingRequests atomic.Int64
 
-// Soon starts a few garbage collections, which zero the unreachable objects that were allocated
+// ScheduleGC starts a few garbage collections, which zero the unreachable objects that were allocated
 // inside Do. It does not wait for them.
-func Soon() {
-	if !Enabled || asked.Add(1) > 1 {
+func ScheduleGC() {
+	if !Enabled || pendingRequests.Add(1) > 1 {
 		return
 	}
 	go func() {
 		for n := int64(1); n > 0; {
-			n = asked.Load()
-			for range collections {
+			n = pendingRequests.Load()
+			for range gcCycles {
 				runtime.GC()
 			}
-			n = asked.Add(-n)
+			n = pendingRequests.Add(-n)
 		}
 	}()
 }

@@ -16,7 +16,7 @@ import (
 func TestPagesAreMarked(t *testing.T) {
 	b := locked.New(5000)
 	defer b.Destroy()
-	if !b.Locked() {
+	if !b.IsLocked() {
 		t.Fatal("this test needs 8 KiB of lockable memory (ulimit -l)")
 	}
 	at := uintptr(unsafe.Pointer(&b.Bytes()[0]))

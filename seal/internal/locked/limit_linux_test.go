@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
-// If the system refuses to lock memory, Degraded reports it, and the buffer still works.
+// If the system refuses to lock memory, FirstFailure reports it, and the buffer still works.
 func TestRefusedLockDegrades(t *testing.T) {
 	done := make(chan struct{})
 	go func() {
@@ -39,14 +39,14 @@ func TestRefusedLockDegrades(t *testing.T) {
 		}
 		b := locked.New(32)
 		defer b.Destroy()
-		if b.Locked() {
+		if b.IsLocked() {
 			t.Error("the system locked memory beyond its limit: this test tests nothing")
 		}
 		copy(b.Bytes(), "still usable")
 		if string(b.Bytes()[:12]) != "still usable" {
 			t.Error("lost the bytes")
 		}
-		if since, err := locked.Degraded(); err == nil || since.IsZero() {
+		if since, err := locked.FirstFailure(); err == nil || since.IsZero() {
 			t.Error("nobody is told")
 		}
 	}()

@@ -2,7 +2,7 @@
 // this memory, and not to copy it to a forked process.
 //
 // It never fails and never panics. If the system refuses to lock memory (RLIMIT_MEMLOCK), the bytes
-// stay unlocked, and Degraded returns the reason. The usual choice, memguard, treats that refusal
+// stay unlocked, and FirstFailure returns the reason. The usual choice, memguard, treats that refusal
 // as fatal and first wipes every buffer of the process. So a small limit would cause an outage.
 // This package uses memguard's system layer (memcall) directly.
 //
@@ -22,18 +22,18 @@ import (
 	"github.com/awnumar/memcall"
 )
 
-// refusal is a failure of the system to lock memory.
-type refusal struct {
+// lockFailure is a failure of the system to lock memory.
+type lockFailure struct {
 	at  time.Time
 	err error
 }
 
-// degraded is the first refusal, or nil.
-var degraded atomic.Pointer[refusal]
+// firstFailure is the first refusal, or nil.
+var firstFailure atomic.Pointer[lockFailure]
 
-// Degraded returns the first refusal to lock memory and its time. err is nil if there was none.
-func Degraded() (since time.Time, err error) {
-	if r := degraded.Load(); r != nil {
+// FirstFailure returns the first refusal to lock memory and its time. err is nil if there was none.
+func FirstFailure() (since time.Time, err error) {
+	if r := firstFailure.Load(); r != nil {
 		return r.at, r.err
 	}
 	return time.Time{}, nil
@@ -54,16 +54,16 @@ func New(n int) *Buffer {
 	inner := (n + page - 1) / page * page
 	region, err := memcall.Alloc(inner + 2*page)
 	if err != nil {
-		note(err)
+		recordFailure(err)
 		return &Buffer{bytes: make([]byte, n)}
 	}
 	b := &Buffer{region: region, bytes: region[page+inner-n : page+inner : page+inner]}
 	if err := memcall.Lock(region[page : page+inner]); err != nil {
-		note(err)
+		recordFailure(err)
 	} else {
 		b.locked = true
 	}
-	private(region[page : page+inner])
+	excludeFromFork(region[page : page+inner])
 	// Without guard pages, only the protection against overruns is missing, and Go checks bounds
 	// anyway.
 	_ = memcall.Protect(region[:page], memcall.NoAccess())
@@ -71,8 +71,8 @@ func New(n int) *Buffer {
 	return b
 }
 
-// Take copies secret into a new buffer and wipes the original.
-func Take(secret []byte) *Buffer {
+// Move copies secret into a new buffer and wipes the original.
+func Move(secret []byte) *Buffer {
 	b := New(len(secret))
 	copy(b.bytes, secret)
 	Wipe(secret)
@@ -82,8 +82,8 @@ func Take(secret []byte) *Buffer {
 // Bytes returns the memory of the buffer itself. It is valid until Destroy.
 func (b *Buffer) Bytes() []byte { return b.bytes }
 
-// Locked reports whether the system keeps this buffer out of swap.
-func (b *Buffer) Locked() bool { return b.locked }
+// IsLocked reports whether the system keeps this buffer out of swap.
+func (b *Buffer) IsLocked() bool { return b.locked }
 
 // Destroy wipes the bytes and frees the memory. It is idempotent and accepts nil.
 func (b *Buffer) Destroy() {
@@ -106,40 +106,40 @@ func (b *Buffer) Destroy() {
 
 // Wipe overwrites b with zeros. The compiler does not remove this.
 func Wipe(b []byte) {
-	if w := watched.Load(); w != nil {
+	if w := activeWatch.Load(); w != nil {
 		w.count(b)
 	}
 	clear(b)
 	runtime.KeepAlive(b)
 }
 
-func note(err error) { degraded.CompareAndSwap(nil, &refusal{time.Now(), err}) }
+func recordFailure(err error) { firstFailure.CompareAndSwap(nil, &lockFailure{time.Now(), err}) }
 
-// watched counts the wiped copies of a secret for a test. It is nil in production.
-var watched atomic.Pointer[Watch]
+// activeWatch counts the wiped copies of a secret for a test. It is nil in production.
+var activeWatch atomic.Pointer[WipeCounter]
 
-// Watch counts the copies of a secret that are wiped. It records nothing else about them.
-type Watch struct {
+// WipeCounter counts the copies of a secret that are wiped. It records nothing else about them.
+type WipeCounter struct {
 	forms [][]byte // byte forms of the secret
 	wiped atomic.Int64
 }
 
-// NewWatch starts counting. It is for tests that made the secret themselves. Only one Watch is
+// NewWipeCounter starts counting. It is for tests that made the secret themselves. Only one WipeCounter is
 // active at a time.
-func NewWatch(forms ...[]byte) *Watch {
-	w := &Watch{forms: forms}
-	watched.Store(w)
+func NewWipeCounter(forms ...[]byte) *WipeCounter {
+	w := &WipeCounter{forms: forms}
+	activeWatch.Store(w)
 	return w
 }
 
-func (w *Watch) count(b []byte) {
+func (w *WipeCounter) count(b []byte) {
 	if slices.ContainsFunc(w.forms, func(form []byte) bool { return bytes.Contains(b, form) }) {
 		w.wiped.Add(1)
 	}
 }
 
 // Wiped returns the number of copies that were wiped since the previous call.
-func (w *Watch) Wiped() int64 { return w.wiped.Swap(0) }
+func (w *WipeCounter) Wiped() int64 { return w.wiped.Swap(0) }
 
 // Stop ends the counting.
-func (w *Watch) Stop() { watched.CompareAndSwap(w, nil) }
+func (w *WipeCounter) Stop() { activeWatch.CompareAndSwap(w, nil) }

@@ -2,4 +2,4 @@
 
 package locked
 
-func private([]byte) {}
+func excludeFromFork([]byte) {}

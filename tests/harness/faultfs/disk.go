@@ -31,15 +31,15 @@ type disk struct {
 	images    int
 }
 
-const page = 4096
+const pageSize = 4096
 
 // object is a file or a directory.
 type object struct {
-	names   map[string]*object // directory: durable names
-	image   string             // file: path of its durable content
-	dirty   map[int64]bool     // pages that may differ from the image
-	floor   int64              // shortest length of the file since its last fsync
-	changed bool               // changed since its last fsync
+	names              map[string]*object // directory: durable names
+	image              string             // file: path of its durable content
+	dirty              map[int64]bool     // pages that may differ from the image
+	minLengthSinceSync int64              // shortest length of the file since its last fsync
+	changed            bool               // changed since its last fsync
 }
 
 // newDisk returns a disk whose existing content is durable.
@@ -52,17 +52,17 @@ func newDisk(dir string) (*disk, error) {
 }
 
 func (d *disk) load() (err error) {
-	if err := errors.Join(os.RemoveAll(d.durable()), os.Mkdir(d.durable(), 0o700)); err != nil {
+	if err := errors.Join(os.RemoveAll(d.durableDir()), os.Mkdir(d.durableDir(), 0o700)); err != nil {
 		return err
 	}
 	d.objects = map[uint64]*object{}
-	d.root, err = d.loaded(d.live)
+	d.root, err = d.loadObject(d.live)
 	return err
 }
 
-func (d *disk) durable() string { return filepath.Join(d.dir, "durable") }
+func (d *disk) durableDir() string { return filepath.Join(d.dir, "durable") }
 
-func (d *disk) loaded(path string) (*object, error) {
+func (d *disk) loadObject(path string) (*object, error) {
 	info, err := os.Lstat(path)
 	if err != nil {
 		return nil, err
@@ -76,7 +76,7 @@ func (d *disk) loaded(path string) (*object, error) {
 		return nil, err
 	}
 	for _, e := range entries {
-		if o.names[e.Name()], err = d.loaded(filepath.Join(path, e.Name())); err != nil {
+		if o.names[e.Name()], err = d.loadObject(filepath.Join(path, e.Name())); err != nil {
 			return nil, err
 		}
 	}
@@ -96,13 +96,13 @@ func (d *disk) object(info os.FileInfo, fresh bool) *object {
 		o.names = map[string]*object{}
 	} else {
 		d.images++
-		o.image, o.dirty = filepath.Join(d.durable(), fmt.Sprint(d.images)), map[int64]bool{}
+		o.image, o.dirty = filepath.Join(d.durableDir(), fmt.Sprint(d.images)), map[int64]bool{}
 	}
 	d.objects[ino] = o
 	return o
 }
 
-func (d *disk) of(f *os.File) (*object, os.FileInfo, error) {
+func (d *disk) objectOfFile(f *os.File) (*object, os.FileInfo, error) {
 	info, err := f.Stat()
 	if err != nil {
 		return nil, nil, err
@@ -151,13 +151,13 @@ func (d *disk) mkdir(path string, mode os.FileMode) error {
 func (d *disk) write(f *os.File, data []byte, off int64) (int, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	o, info, err := d.of(f)
+	o, info, err := d.objectOfFile(f)
 	if err != nil {
 		return 0, err
 	}
 	o.touch(info.Size())
 	n, err := f.WriteAt(data, off)
-	for p := off / page; p*page < off+int64(n); p++ {
+	for p := off / pageSize; p*pageSize < off+int64(n); p++ {
 		o.dirty[p] = true
 	}
 	return n, err
@@ -166,9 +166,9 @@ func (d *disk) write(f *os.File, data []byte, off int64) (int, error) {
 // touch records a change that leaves at least the first bytes of the file unchanged.
 func (o *object) touch(bytes int64) {
 	if !o.changed {
-		o.changed, o.floor = true, bytes
+		o.changed, o.minLengthSinceSync = true, bytes
 	}
-	o.floor = min(o.floor, bytes)
+	o.minLengthSinceSync = min(o.minLengthSinceSync, bytes)
 }
 
 func (d *disk) truncate(f *os.File, size int64) error {
@@ -178,7 +178,7 @@ func (d *disk) truncate(f *os.File, size int64) error {
 }
 
 func (d *disk) cut(f *os.File, size int64) error {
-	o, info, err := d.of(f)
+	o, info, err := d.objectOfFile(f)
 	if err != nil {
 		return err
 	}
@@ -190,7 +190,7 @@ func (d *disk) cut(f *os.File, size int64) error {
 func (d *disk) sync(f *os.File, name string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	o, info, err := d.of(f)
+	o, info, err := d.objectOfFile(f)
 	if err != nil {
 		return err
 	}
@@ -229,8 +229,8 @@ func (o *object) flush(f *os.File, size int64, kept func(int64) bool) error {
 	if o.changed {
 		if info, err := image.Stat(); err != nil {
 			return err
-		} else if o.floor < info.Size() {
-			if err := image.Truncate(o.floor); err != nil {
+		} else if o.minLengthSinceSync < info.Size() {
+			if err := image.Truncate(o.minLengthSinceSync); err != nil {
 				return err
 			}
 		}
@@ -238,29 +238,29 @@ func (o *object) flush(f *os.File, size int64, kept func(int64) bool) error {
 	if err := image.Truncate(size); err != nil {
 		return err
 	}
-	buf := make([]byte, page)
+	buf := make([]byte, pageSize)
 	// Sorted, so that the random choice depends only on the seed.
 	for _, p := range slices.Sorted(maps.Keys(o.dirty)) {
-		if !kept(p) || p*page >= size {
+		if !kept(p) || p*pageSize >= size {
 			continue
 		}
-		n, err := f.ReadAt(buf, p*page)
+		n, err := f.ReadAt(buf, p*pageSize)
 		if err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
-		if _, err := image.WriteAt(buf[:n], p*page); err != nil {
+		if _, err := image.WriteAt(buf[:n], p*pageSize); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// giveUp marks the undurable pages of a file as lost. They become durable only if they are written
+// discardDirtyPages marks the undurable pages of a file as lost. They become durable only if they are written
 // again.
-func (d *disk) giveUp(f *os.File) {
+func (d *disk) discardDirtyPages(f *os.File) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if o, _, err := d.of(f); err == nil {
+	if o, _, err := d.objectOfFile(f); err == nil {
 		o.dirty = map[int64]bool{}
 	}
 }

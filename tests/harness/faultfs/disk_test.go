@@ -46,7 +46,7 @@ func TestPowerLoss(t *testing.T) {
 		late := make("late", "", "")
 		_, err = d.write(late, []byte("x"), 0)
 		must(t, err)
-		d.giveUp(late)
+		d.discardDirtyPages(late)
 		must(t, d.sync(late, "late")) // an fsync after a failed one saves nothing
 		must(t, d.losePower(rand.New(rand.NewPCG(seed, 0))))
 

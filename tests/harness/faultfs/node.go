@@ -32,10 +32,10 @@ func (n *node) child(name string) string { return filepath.Join(n.name(), name) 
 
 func (n *node) Create(ctx context.Context, name string, flags, mode uint32, out *fuse.EntryOut) (*fs.Inode, fs.FileHandle, uint32, syscall.Errno) {
 	path := n.child(name)
-	if errno := n.fs.enter(allocates, path); errno != 0 {
+	if errno := n.fs.injectFault(opAllocate, path); errno != 0 {
 		return nil, nil, 0, errno
 	}
-	open, err := n.fs.disk.create(n.fs.at(path), int(flags)&(syscall.O_EXCL|syscall.O_TRUNC), os.FileMode(mode))
+	open, err := n.fs.disk.create(n.fs.backingPath(path), int(flags)&(syscall.O_EXCL|syscall.O_TRUNC), os.FileMode(mode))
 	if err != nil {
 		return nil, nil, 0, fs.ToErrno(err)
 	}
@@ -48,15 +48,15 @@ func (n *node) Create(ctx context.Context, name string, flags, mode uint32, out 
 }
 
 func (n *node) Open(_ context.Context, flags uint32) (fs.FileHandle, uint32, syscall.Errno) {
-	what, how := reads, os.O_RDONLY
+	what, how := opRead, os.O_RDONLY
 	if flags&syscall.O_ACCMODE != syscall.O_RDONLY {
-		what, how = changes, os.O_RDWR // readable too, because sync reads the written data
+		what, how = opModify, os.O_RDWR // readable too, because sync reads the written data
 	}
 	name := n.name()
-	if errno := n.fs.enter(what, name); errno != 0 {
+	if errno := n.fs.injectFault(what, name); errno != 0 {
 		return nil, 0, errno
 	}
-	open, err := os.OpenFile(n.fs.at(name), how, 0)
+	open, err := os.OpenFile(n.fs.backingPath(name), how, 0)
 	if err == nil && flags&syscall.O_TRUNC != 0 {
 		if err = n.fs.disk.truncate(open, 0); err != nil {
 			open.Close()
@@ -70,13 +70,13 @@ func (n *node) Open(_ context.Context, flags uint32) (fs.FileHandle, uint32, sys
 
 func (n *node) Setattr(ctx context.Context, f fs.FileHandle, in *fuse.SetAttrIn, out *fuse.AttrOut) syscall.Errno {
 	name := n.name()
-	if errno := n.fs.enter(changes, name); errno != 0 {
+	if errno := n.fs.injectFault(opModify, name); errno != 0 {
 		return errno
 	}
 	if size, ok := in.GetSize(); ok {
 		open, _ := f.(*file)
 		if open == nil {
-			there, err := os.OpenFile(n.fs.at(name), os.O_RDWR, 0)
+			there, err := os.OpenFile(n.fs.backingPath(name), os.O_RDWR, 0)
 			if err != nil {
 				return fs.ToErrno(err)
 			}
@@ -95,38 +95,38 @@ func (n *node) Setattr(ctx context.Context, f fs.FileHandle, in *fuse.SetAttrIn,
 }
 
 func (n *node) Getattr(ctx context.Context, f fs.FileHandle, out *fuse.AttrOut) syscall.Errno {
-	if errno := n.fs.enter(reads, n.name()); errno != 0 {
+	if errno := n.fs.injectFault(opRead, n.name()); errno != 0 {
 		return errno
 	}
 	return n.LoopbackNode.Getattr(ctx, f, out)
 }
 
 func (n *node) Mkdir(ctx context.Context, name string, mode uint32, out *fuse.EntryOut) (*fs.Inode, syscall.Errno) {
-	if errno := n.fs.enter(allocates, n.child(name)); errno != 0 {
+	if errno := n.fs.injectFault(opAllocate, n.child(name)); errno != 0 {
 		return nil, errno
 	}
-	if err := n.fs.disk.mkdir(n.fs.at(n.child(name)), os.FileMode(mode)); err != nil {
+	if err := n.fs.disk.mkdir(n.fs.backingPath(n.child(name)), os.FileMode(mode)); err != nil {
 		return nil, fs.ToErrno(err)
 	}
 	return n.Lookup(ctx, name, out)
 }
 
 func (n *node) Rmdir(ctx context.Context, name string) syscall.Errno {
-	if errno := n.fs.enter(changes, n.child(name)); errno != 0 {
+	if errno := n.fs.injectFault(opModify, n.child(name)); errno != 0 {
 		return errno
 	}
 	return n.LoopbackNode.Rmdir(ctx, name)
 }
 
 func (n *node) Unlink(ctx context.Context, name string) syscall.Errno {
-	if errno := n.fs.enter(changes, n.child(name)); errno != 0 {
+	if errno := n.fs.injectFault(opModify, n.child(name)); errno != 0 {
 		return errno
 	}
 	return n.LoopbackNode.Unlink(ctx, name)
 }
 
 func (n *node) Rename(ctx context.Context, name string, to fs.InodeEmbedder, toName string, flags uint32) syscall.Errno {
-	if errno := n.fs.enter(changes, n.child(name)); errno != 0 {
+	if errno := n.fs.injectFault(opModify, n.child(name)); errno != 0 {
 		return errno
 	}
 	return n.LoopbackNode.Rename(ctx, name, to, toName, flags)
@@ -156,14 +156,14 @@ func (n *node) CopyFileRange(context.Context, fs.FileHandle, uint64, *fs.Inode, 
 
 func (n *node) Statfs(ctx context.Context, out *fuse.StatfsOut) syscall.Errno {
 	errno := n.LoopbackNode.Statfs(ctx, out)
-	if n.fs.full(n.name()) {
+	if n.fs.isFull(n.name()) {
 		out.Bfree, out.Bavail = 0, 0
 	}
 	return errno
 }
 
 func (n *node) OpendirHandle(ctx context.Context, flags uint32) (fs.FileHandle, uint32, syscall.Errno) {
-	if errno := n.fs.enter(reads, n.name()); errno != 0 {
+	if errno := n.fs.injectFault(opRead, n.name()); errno != 0 {
 		return nil, 0, errno
 	}
 	h, fuseFlags, errno := n.LoopbackNode.OpendirHandle(ctx, flags)
@@ -183,10 +183,10 @@ type directory struct {
 
 func (d *directory) Fsyncdir(context.Context, uint32) syscall.Errno {
 	name := d.n.name()
-	if errno := d.n.fs.enter(syncs, name); errno != 0 {
+	if errno := d.n.fs.injectFault(opSync, name); errno != 0 {
 		return errno
 	}
-	return fs.ToErrno(d.n.fs.disk.syncDir(d.n.fs.at(name)))
+	return fs.ToErrno(d.n.fs.disk.syncDir(d.n.fs.backingPath(name)))
 }
 
 // file is an open file.
@@ -199,7 +199,7 @@ type file struct {
 func (f *file) name() string { return f.inode.Path(f.inode.Root()) }
 
 func (f *file) Read(_ context.Context, buf []byte, off int64) (fuse.ReadResult, syscall.Errno) {
-	if errno := f.fs.enter(reads, f.name()); errno != 0 {
+	if errno := f.fs.injectFault(opRead, f.name()); errno != 0 {
 		return nil, errno
 	}
 	n, err := f.ReadAt(buf, off)
@@ -210,11 +210,11 @@ func (f *file) Read(_ context.Context, buf []byte, off int64) (fuse.ReadResult, 
 }
 
 func (f *file) Write(_ context.Context, data []byte, off int64) (uint32, syscall.Errno) {
-	what := changes
+	what := opModify
 	if hole, err := unix.Seek(int(f.Fd()), off, unix.SEEK_HOLE); err != nil || hole < off+int64(len(data)) {
-		what = allocates
+		what = opAllocate
 	}
-	if errno := f.fs.enter(what, f.name()); errno != 0 {
+	if errno := f.fs.injectFault(what, f.name()); errno != 0 {
 		return 0, errno
 	}
 	n, err := f.fs.disk.write(f.File, data, off)
@@ -223,9 +223,9 @@ func (f *file) Write(_ context.Context, data []byte, off int64) (uint32, syscall
 
 func (f *file) Fsync(context.Context, uint32) syscall.Errno {
 	name := f.name()
-	errno := f.fs.enter(syncs, name)
+	errno := f.fs.injectFault(opSync, name)
 	if errno != 0 {
-		f.fs.disk.giveUp(f.File)
+		f.fs.disk.discardDirtyPages(f.File)
 		return errno
 	}
 	return fs.ToErrno(f.fs.disk.sync(f.File, name))

@@ -17,25 +17,25 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// audited maps the functions of workloads to the names of operations in audit logs.
-var audited = map[string]string{"write": "secret.put", "append": "secret.put", "add": "secret.put", "put": "secret.put",
+// auditOpByFunction maps the functions of workloads to the names of operations in audit logs.
+var auditOpByFunction = map[string]string{"write": "secret.put", "append": "secret.put", "add": "secret.put", "put": "secret.put",
 	"delete": "secret.delete", "undelete": "secret.undelete", "destroy": "secret.destroy", "grant": "policy.put", "revoke": "policy.delete",
 	"transfer": "secret.put", "setup": "secret.put", "create": "secret.put", "purge": "secret.purge", "fill": "secret.put", "empty": "secret.delete"}
 
-// transactions has the functions that may change several secrets, with the largest number of
+// maxSecretsByFunction has the functions that may change several secrets, with the largest number of
 // secrets. Their Out lists the new versions.
-var transactions = map[string]int{"transfer": 2, "setup": 5, "fill": 64, "empty": 64}
+var maxSecretsByFunction = map[string]int{"transfer": 2, "setup": 5, "fill": 64, "empty": 64}
 
-// changes has the names of all operations that the checker compares.
-var changes = func() map[string]bool {
+// auditedOps has the names of all operations that the checker compares.
+var auditedOps = func() map[string]bool {
 	kinds := map[string]bool{}
-	for _, kind := range audited {
+	for _, kind := range auditOpByFunction {
 		kinds[kind] = true
 	}
 	return kinds
 }()
 
-// Audited compares the changes that clients know of with the audit logs of all peers. Each log has
+// AuditLogs compares the changes that clients know of with the audit logs of all peers. Each log has
 // its own directory. lost names the peers whose logs are incomplete: missing records in them are no
 // violation.
 //
@@ -52,9 +52,9 @@ var changes = func() map[string]bool {
 //   - In one log, a change whose intent follows the outcome of another change has a later index.
 //
 // audit.Verify checks that the logs are intact.
-func Audited(ops []history.Op, lost map[int]bool, dirs ...string) Result {
+func AuditLogs(ops []history.Op, lost map[int]bool, dirs ...string) Result {
 	r := Result{Checker: "audit"}
-	l := ledger{at: make([]map[entry]map[string]bool, len(dirs)), all: map[entry]map[string]bool{}, asked: map[request]*asked{}}
+	l := auditIndex{byPeer: make([]map[entry]map[string]bool, len(dirs)), all: map[entry]map[string]bool{}, requests: map[request]*requestRecords{}}
 	whole := true
 	for i, dir := range dirs {
 		whole = whole && !lost[i]
@@ -62,10 +62,10 @@ func Audited(ops []history.Op, lost map[int]bool, dirs ...string) Result {
 			r.Undecided = err.Error()
 		}
 	}
-	l.missing(&r, ops, lost, whole)
-	l.invented(&r, ops)
+	l.reportMissing(&r, ops, lost, whole)
+	l.reportUnexplained(&r, ops)
 	if whole {
-		l.disordered(&r)
+		l.reportOutOfOrder(&r)
 	}
 	return r
 }
@@ -79,102 +79,102 @@ type entry struct {
 
 type request struct{ id, op string }
 
-// asked holds the records of one request.
-type asked struct {
+// requestRecords holds the records of one request.
+type requestRecords struct {
 	// Number of intents and of successful outcomes. One for each changed secret.
-	intended, done int
-	paths          map[string]bool // hashed paths; a sealed peer records none
-	index          uint64          // index of the change; 0 without a successful outcome
-	floor          uint64          // highest index in this log before the first intent
+	intents, successes int
+	paths              map[string]bool // hashed paths; a sealed peer records none
+	index              uint64          // index of the change; 0 without a successful outcome
+	floor              uint64          // highest index in this log before the first intent
 }
 
-type ledger struct {
+type auditIndex struct {
 	// For each peer, the hashed names of the secrets of each change.
-	at    []map[entry]map[string]bool
-	all   map[entry]map[string]bool // the same for all peers together
-	asked map[request]*asked
+	byPeer   []map[entry]map[string]bool
+	all      map[entry]map[string]bool // the same for all peers together
+	requests map[request]*requestRecords
 }
 
-func (l *ledger) read(r *Result, peer int, dir string, lost bool) error {
+func (l *auditIndex) read(r *Result, peer int, dir string, lost bool) error {
 	latest := uint64(0)
-	l.at[peer] = map[entry]map[string]bool{}
-	return records(dir, func(a audit.Record) {
+	l.byPeer[peer] = map[entry]map[string]bool{}
+	return forEachAuditRecord(dir, func(a audit.Record) {
 		if a.Phase != audit.PhaseIntent && a.Phase != audit.PhaseOutcome {
 			return
 		}
-		of := request{a.Request, a.Op}
-		q := l.asked[of]
+		of := request{a.RequestID, a.Op}
+		q := l.requests[of]
 		if q == nil {
-			q = &asked{paths: map[string]bool{}, floor: latest}
-			l.asked[of] = q
+			q = &requestRecords{paths: map[string]bool{}, floor: latest}
+			l.requests[of] = q
 		}
 		switch {
 		case a.Phase == audit.PhaseIntent:
-			q.intended++
+			q.intents++
 			q.paths[a.Path] = true
 		case a.Result == "ok":
-			q.done++
+			q.successes++
 		}
 		if a.Phase == audit.PhaseIntent {
 			return
 		}
-		if !lost && (q.intended == 0 || q.done > q.intended) {
-			r.violate("%s: record %d is an outcome of request %s (%s) that was not intended before, or one more than was", dir, a.Seq, a.Request, a.Op)
+		if !lost && (q.intents == 0 || q.successes > q.intents) {
+			r.addViolation("%s: record %d is an outcome of request %s (%s) that was not intended before, or one more than was", dir, a.Seq, a.RequestID, a.Op)
 		}
-		if a.Result != "ok" || !changes[a.Op] {
+		if a.Result != "ok" || !auditedOps[a.Op] {
 			return
 		}
 		latest, q.index = max(latest, a.Index), a.Index
 		e := entry{a.Index, a.Op, a.Version}
-		for _, made := range []map[entry]map[string]bool{l.at[peer], l.all} {
+		for _, made := range []map[entry]map[string]bool{l.byPeer[peer], l.all} {
 			if made[e] == nil {
 				made[e] = map[string]bool{}
 			}
 			// A transaction changes several secrets.
-			made[e][cmp.Or(a.Path, fmt.Sprintf("%s%d of peer %d", unnamed, a.Seq, peer))] = true
+			made[e][cmp.Or(a.Path, fmt.Sprintf("%s%d of peer %d", unnamedSecretPrefix, a.Seq, peer))] = true
 		}
 	})
 }
 
-// unnamed is the prefix of a substitute for the name of a secret that a sealed peer could not hash.
-const unnamed = "of record "
+// unnamedSecretPrefix is the prefix of a substitute for the name of a secret that a sealed peer could not hash.
+const unnamedSecretPrefix = "of record "
 
-// missing finds acknowledged changes that are not on record.
-func (l *ledger) missing(r *Result, ops []history.Op, lost map[int]bool, whole bool) {
+// reportMissing finds acknowledged changes that are not on record.
+func (l *auditIndex) reportMissing(r *Result, ops []history.Op, lost map[int]bool, whole bool) {
 	type place struct {
 		peer int
 		entry
 	}
 	known := map[place]int{}
 	for _, op := range ops {
-		for _, e := range acknowledged(op) {
+		for _, e := range acknowledgedChanges(op) {
 			r.Checked++
-			for _, peer := range slices.Compact([]int{history.Anybody, op.Peer}) {
+			for _, peer := range slices.Compact([]int{history.AnyPeer, op.Peer}) {
 				made, judged := l.all, whole
-				if peer != history.Anybody {
-					made, judged = l.at[peer], !lost[peer]
+				if peer != history.AnyPeer {
+					made, judged = l.byPeer[peer], !lost[peer]
 				}
 				p := place{peer, e}
 				if known[p]++; e.version == 0 {
 					known[p] = 1
 				}
 				if judged && known[p] > len(made[e]) {
-					r.violate("%s was made at index %d, where the audit logs (of peer %d; -1: of all) have %d such changes and clients know of %d", show(op), e.index, peer, len(made[e]), known[p])
+					r.addViolation("%s was made at index %d, where the audit logs (of peer %d; -1: of all) have %d such changes and clients know of %d", formatOp(op), e.index, peer, len(made[e]), known[p])
 				}
 			}
 		}
 	}
 }
 
-// acknowledged returns the changes that were acknowledged to the client of an operation.
-func acknowledged(op history.Op) (list []entry) {
-	kind := audited[op.F]
+// acknowledgedChanges returns the changes that were acknowledged to the client of an operation.
+func acknowledgedChanges(op history.Op) (list []entry) {
+	kind := auditOpByFunction[op.F]
 	if op.Outcome != history.OK || op.Index == 0 || kind == "" {
 		return nil
 	}
 	versions := []string{"0"}
 	switch {
-	case transactions[op.F] > 0:
+	case maxSecretsByFunction[op.F] > 0:
 		versions = elements(op.Out)
 	case kind == "secret.put":
 		versions[0] = strconv.Itoa(op.Version)
@@ -186,35 +186,35 @@ func acknowledged(op history.Op) (list []entry) {
 	return list
 }
 
-// invented finds changes on record that no client can have made at that peer.
-func (l *ledger) invented(r *Result, ops []history.Op) {
-	for peer, made := range l.at {
+// reportUnexplained finds changes on record that no client can have made at that peer.
+func (l *auditIndex) reportUnexplained(r *Result, ops []history.Op) {
+	for peer, made := range l.byPeer {
 		there := slices.DeleteFunc(slices.Clone(ops), func(op history.Op) bool {
-			return audited[op.F] == "" || op.Peer != peer && op.Peer != history.Anybody
+			return auditOpByFunction[op.F] == "" || op.Peer != peer && op.Peer != history.AnyPeer
 		})
-		r.invented(peer, made, there, ops)
+		r.reportUnexplainedAtPeer(peer, made, there, ops)
 	}
 }
 
-// invented compares the changes on record at a peer with the requests to that peer. A change at an
+// reportUnexplainedAtPeer compares the changes on record at a peer with the requests to that peer. A change at an
 // index that was not acknowledged must belong to an operation of unknown outcome. That operation
 // was called before any client got an acknowledgement with that index or a later one.
-func (r *Result) invented(peer int, made map[entry]map[string]bool, there, ops []history.Op) {
+func (r *Result) reportUnexplainedAtPeer(peer int, made map[entry]map[string]bool, there, ops []history.Op) {
 	known, maybe := map[entry]int{}, map[string][]history.Op{}
 	for _, op := range there {
 		if op.Outcome == history.Unknown {
-			for range max(1, transactions[op.F]) {
-				maybe[audited[op.F]] = append(maybe[audited[op.F]], op)
+			for range max(1, maxSecretsByFunction[op.F]) {
+				maybe[auditOpByFunction[op.F]] = append(maybe[auditOpByFunction[op.F]], op)
 			}
 		}
-		for _, e := range acknowledged(op) {
+		for _, e := range acknowledgedChanges(op) {
 			known[e]++
 		}
 	}
 	acknowledgedAt := firstReturns(ops)
 	more := map[string]int{}
 	for e, names := range made {
-		excess := distinct(names) - known[e]
+		excess := minDistinctSecrets(names) - known[e]
 		if excess <= 0 {
 			continue
 		}
@@ -225,13 +225,13 @@ func (r *Result) invented(peer int, made map[entry]map[string]bool, there, ops [
 			}
 		}
 		if excess > possible {
-			r.violate("the audit log of peer %d has %d more changes %s at index %d, of version %d, than its clients know of, and %d at most are of unknown outcome", peer, excess, e.op, e.index, e.version, possible)
+			r.addViolation("the audit log of peer %d has %d more changes %s at index %d, of version %d, than its clients know of, and %d at most are of unknown outcome", peer, excess, e.op, e.index, e.version, possible)
 		}
 		more[e.op] += excess
 	}
 	for kind, n := range more {
 		if n > len(maybe[kind]) {
-			r.violate("the audit log of peer %d has %d more changes %s than its clients know of, and %d are of unknown outcome", peer, n, kind, len(maybe[kind]))
+			r.addViolation("the audit log of peer %d has %d more changes %s than its clients know of, and %d are of unknown outcome", peer, n, kind, len(maybe[kind]))
 		}
 	}
 }
@@ -252,44 +252,44 @@ func firstReturns(ops []history.Op) func(index uint64) time.Duration {
 	}
 }
 
-// distinct returns the smallest possible number of secrets. One secret may appear with hashes under
+// minDistinctSecrets returns the smallest possible number of secrets. One secret may appear with hashes under
 // several keys, and without a name.
-func distinct(names map[string]bool) (most int) {
+func minDistinctSecrets(names map[string]bool) (most int) {
 	by := map[string]int{}
 	for name := range names {
-		if !strings.HasPrefix(name, unnamed) {
-			by[hashedWith(name)]++
-			most = max(most, by[hashedWith(name)])
+		if !strings.HasPrefix(name, unnamedSecretPrefix) {
+			by[hashKeyOf(name)]++
+			most = max(most, by[hashKeyOf(name)])
 		}
 	}
 	return most
 }
 
-func hashedWith(path string) string { key, _, _ := strings.Cut(path, "."); return key }
+func hashKeyOf(path string) string { key, _, _ := strings.Cut(path, "."); return key }
 
-// disordered finds a request whose intent follows the outcome of another request in the same log,
+// reportOutOfOrder finds a request whose intent follows the outcome of another request in the same log,
 // but whose change does not have a later index. A request that may have repeated an earlier one is
 // excluded, because it gets the result of that earlier change.
-func (l *ledger) disordered(r *Result) {
-	for of, q := range l.asked {
+func (l *auditIndex) reportOutOfOrder(r *Result) {
+	for of, q := range l.requests {
 		if q.index == 0 || q.index > q.floor {
 			continue
 		}
 		repeated := false
-		for other, o := range l.asked {
-			repeated = repeated || other.op == of.op && other.id != of.id && o.intended > 0 && (o.index == 0 || o.index == q.index) && alike(o.paths, q.paths)
+		for other, o := range l.requests {
+			repeated = repeated || other.op == of.op && other.id != of.id && o.intents > 0 && (o.index == 0 || o.index == q.index) && mayShareSecret(o.paths, q.paths)
 		}
 		if !repeated {
-			r.violate("request %s (%s) was intended after an outcome at index %d was on record, and was made at index %d", of.id, of.op, q.floor, q.index)
+			r.addViolation("request %s (%s) was intended after an outcome at index %d was on record, and was made at index %d", of.id, of.op, q.floor, q.index)
 		}
 	}
 }
 
-// alike reports whether a and b may have a secret in common.
-func alike(a, b map[string]bool) bool {
+// mayShareSecret reports whether a and b may have a secret in common.
+func mayShareSecret(a, b map[string]bool) bool {
 	for x := range a {
 		for y := range b {
-			if x == y || x == "" || y == "" || hashedWith(x) != hashedWith(y) {
+			if x == y || x == "" || y == "" || hashKeyOf(x) != hashKeyOf(y) {
 				return true
 			}
 		}
@@ -297,8 +297,8 @@ func alike(a, b map[string]bool) bool {
 	return false
 }
 
-// records reads an audit log in order. It ignores an unfinished last line.
-func records(dir string, each func(audit.Record)) error {
+// forEachAuditRecord reads an audit log in order. It ignores an unfinished last line.
+func forEachAuditRecord(dir string, each func(audit.Record)) error {
 	files, err := filepath.Glob(filepath.Join(dir, "*.jsonl"))
 	if err != nil {
 		return err

@@ -15,10 +15,10 @@ import (
 func TestAudited(t *testing.T) {
 	t.Parallel()
 	intent := func(request string) audit.Record {
-		return audit.Record{Request: request, Op: "secret.put", Phase: audit.PhaseIntent, Path: "hmac:a"}
+		return audit.Record{RequestID: request, Op: "secret.put", Phase: audit.PhaseIntent, Path: "hmac:a"}
 	}
 	outcome := func(request string, index, version uint64, more ...func(*audit.Record)) audit.Record {
-		r := audit.Record{Request: request, Op: "secret.put", Phase: audit.PhaseOutcome, Path: "hmac:a", Result: "ok", Index: index, Version: version}
+		r := audit.Record{RequestID: request, Op: "secret.put", Phase: audit.PhaseOutcome, Path: "hmac:a", Result: "ok", Index: index, Version: version}
 		for _, m := range more {
 			m(&r)
 		}
@@ -28,7 +28,7 @@ func TestAudited(t *testing.T) {
 	unknown := func(r *audit.Record) { r.Result = "unknown" }
 	unnamed := func(r *audit.Record) { r.Path = "" }
 	other := func(r *audit.Record) { r.Path = "hmac:b" }
-	anybody := func(o *history.Op) { o.Peer = history.Anybody }
+	anybody := func(o *history.Op) { o.Peer = history.AnyPeer }
 	peer1 := func(o *history.Op) { o.Peer = 1 }
 	free := []history.Op{op(0, 1, "write", "a", "", 1, at(5), anybody)}
 	moved := []history.Op{op(0, 1, "transfer", "", "3,7", 0, at(5))}
@@ -88,12 +88,12 @@ func TestAudited(t *testing.T) {
 			}
 			dirs = append(dirs, dir)
 		}
-		r := check.Audited(c.ops, map[int]bool{0: c.lost}, dirs...)
+		r := check.AuditLogs(c.ops, map[int]bool{0: c.lost}, dirs...)
 		if c.finds == "" && (len(r.Violations) > 0 || r.Undecided != "") || c.finds != "" && !strings.Contains(strings.Join(r.Violations, "\n"), c.finds) {
 			t.Errorf("%s: found %q (%s)", name, r.Violations, r.Undecided)
 		}
 	}
-	if r := check.Audited(one, nil, t.TempDir()); r.Undecided == "" {
+	if r := check.AuditLogs(one, nil, t.TempDir()); r.Undecided == "" {
 		t.Error("no log at all is taken for one")
 	}
 }

@@ -27,7 +27,7 @@ func Bank(accounts, total int) Checker {
 			if op.Final {
 				finals++
 			}
-			r.balances(op, total)
+			r.checkBalances(op, total)
 			low, high := accounts, accounts
 			for _, t := range ops {
 				switch {
@@ -39,11 +39,11 @@ func Bank(accounts, total int) Checker {
 				}
 			}
 			if op.Version < low || op.Version > high || (op.Version-accounts)%2 != 0 {
-				r.violate("%s: the versions of all accounts add up to %d; by what was transferred it is %d to %d, in steps of 2", show(op), op.Version, low, high)
+				r.addViolation("%s: the versions of all accounts add up to %d; by what was transferred it is %d to %d, in steps of 2", formatOp(op), op.Version, low, high)
 			}
 			reads = append(reads, event{op, op.Version, false})
 		}
-		r.inTime(reads)
+		r.checkRealTimeOrder(reads)
 		if finals == 0 {
 			r.Undecided = "no final read of the accounts succeeded"
 		}
@@ -51,16 +51,16 @@ func Bank(accounts, total int) Checker {
 	}
 }
 
-func (r *Result) balances(op history.Op, total int) {
+func (r *Result) checkBalances(op history.Op, total int) {
 	sum := 0
 	for _, b := range elements(op.Out) {
 		n, err := strconv.Atoi(b)
 		if err != nil || n < 0 {
-			r.violate("%s: a balance of %q", show(op), b)
+			r.addViolation("%s: a balance of %q", formatOp(op), b)
 		}
 		sum += n
 	}
 	if sum != total {
-		r.violate("%s: %d in all, it must be %d", show(op), sum, total)
+		r.addViolation("%s: %d in all, it must be %d", formatOp(op), sum, total)
 	}
 }

@@ -19,7 +19,7 @@ type Result struct {
 	Drawing    []byte   // HTML drawing of a history that no order explains, if there is one
 }
 
-func (r *Result) violate(format string, args ...any) {
+func (r *Result) addViolation(format string, args ...any) {
 	if len(r.Violations) < 20 { // the first ones are enough
 		r.Violations = append(r.Violations, fmt.Sprintf(format, args...))
 	}
@@ -28,7 +28,7 @@ func (r *Result) violate(format string, args ...any) {
 // Checker is a function that judges a history.
 type Checker func([]history.Op) Result
 
-func show(op history.Op) string {
+func formatOp(op history.Op) string {
 	until := "…"
 	if op.Return != history.Forever {
 		until = op.Return.Round(time.Microsecond).String()

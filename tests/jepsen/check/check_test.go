@@ -267,7 +267,7 @@ func TestEnough(t *testing.T) {
 		"a peer that answered nothing":   {ops, nil, "", 3, "peer 2 answered 0"},
 		"a last look that got no answer": {append(ops, op(8, 9, "read", "", "", 0, failed, final)), nil, "read", 1, "no last look at peer 0"},
 	} {
-		r := check.Enough(c.ops, c.kinds, c.final, c.peers)
+		r := check.EnoughOps(c.ops, c.kinds, c.final, c.peers)
 		if (r.Undecided != "") != (c.finds != "") || !strings.Contains(r.Undecided, c.finds) || len(r.Violations) > 0 {
 			t.Errorf("%s: %q", name, r.Undecided)
 		}

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// crash matches the messages with which a Go program ends after a fault of its own.
-var crash = regexp.MustCompile(`^(panic: |fatal error: |unexpected fault address|SIG(SEGV|BUS|ABRT): |WARNING: DATA RACE)`)
+// crashRegexp matches the messages with which a Go program ends after a fault of its own.
+var crashRegexp = regexp.MustCompile(`^(panic: |fatal error: |unexpected fault address|SIG(SEGV|BUS|ABRT): |WARNING: DATA RACE)`)
 
 // Crashes searches the logs in a directory for such messages. This is needed because the supervisor
 // restarts a process after any kind of end.
@@ -29,8 +29,8 @@ func Crashes(dir string) Result {
 		lines := bufio.NewScanner(file)
 		lines.Buffer(nil, 1<<20)
 		for lines.Scan() {
-			if crash.MatchString(lines.Text()) {
-				r.violate("%s: %.300s", filepath.Base(name), strings.TrimSpace(lines.Text()))
+			if crashRegexp.MatchString(lines.Text()) {
+				r.addViolation("%s: %.300s", filepath.Base(name), strings.TrimSpace(lines.Text()))
 			}
 		}
 		if err := lines.Err(); err != nil {

@@ -9,10 +9,10 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// least is how many operations of a workload each peer must have answered. It is small because a
+// minOpsPerPeer is how many operations of a workload each peer must have answered. It is small because a
 // peer may answer very few. In one run, all peers were killed repeatedly, on two processors with a
 // load of thirty. There, a peer answered five operations of the bank in thirty seconds.
-const least = 3
+const minOpsPerPeer = 3
 
 // kind returns the kind of an answered operation: its function, and its answer if that is one of a
 // few. A write with an expected version is a kind of its own, and so is a conflict.
@@ -27,14 +27,14 @@ func kind(op history.Op) string {
 	return f
 }
 
-// Enough checks that the operations of a workload mean something:
+// EnoughOps checks that the operations of a workload mean something:
 //
 //   - Each kind that the workload depends on was answered at least once.
 //   - Each peer answered at least a few operations.
 //   - Each peer answered the last read, whose function is final, if the workload has one.
 //
 // This finds a peer that hangs for one workload and serves the others.
-func Enough(ops []history.Op, kinds []string, final string, peers int) Result {
+func EnoughOps(ops []history.Op, kinds []string, final string, peers int) Result {
 	r := Result{Checker: "enough answers"}
 	seen, answered, finals := map[string]bool{}, map[int]int{}, map[int]bool{}
 	for _, op := range ops {
@@ -58,7 +58,7 @@ func Enough(ops []history.Op, kinds []string, final string, peers int) Result {
 		}
 	}
 	for i := range peers {
-		if answered[i] < least {
+		if answered[i] < minOpsPerPeer {
 			missing = append(missing, fmt.Sprintf("peer %d answered %d operations", i, answered[i]))
 		}
 		if final != "" && !finals[i] {

@@ -30,7 +30,7 @@ func Indices(ops []history.Op) Result {
 			}
 		}
 		if op.Index <= latest.Index {
-			r.violate("%s is at index %d, and was called after %s was acknowledged at %d", show(op), op.Index, show(latest), latest.Index)
+			r.addViolation("%s is at index %d, and was called after %s was acknowledged at %d", formatOp(op), op.Index, formatOp(latest), latest.Index)
 		}
 	}
 	return r

@@ -13,17 +13,17 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// patience limits the search for an order in the history of one key. all limits the search for all
+// perKeyTimeout limits the search for an order in the history of one key. all limits the search for all
 // keys. Time and memory of the search grow exponentially with the number of operations of unknown
 // outcome. So only one key is searched at a time.
 const (
-	patience = 20 * time.Second
-	all      = 2 * time.Minute
+	perKeyTimeout = 20 * time.Second
+	totalTimeout  = 2 * time.Minute
 )
 
-// linearizable searches for an order of each key's operations that the model allows. The function
+// checkLinearizable searches for an order of each key's operations that the model allows. The function
 // of returns the model for a key, and the operations that matter.
-func linearizable(name string, of func([]history.Op) (porcupine.Model, []history.Op), ops []history.Op) Result {
+func checkLinearizable(name string, of func([]history.Op) (porcupine.Model, []history.Op), ops []history.Op) Result {
 	r := Result{Checker: name}
 	byKey := map[string][]history.Op{}
 	for _, op := range ops {
@@ -34,7 +34,7 @@ func linearizable(name string, of func([]history.Op) (porcupine.Model, []history
 	}
 	begun, undecided := time.Now(), 0
 	for _, key := range slices.Sorted(maps.Keys(byKey)) {
-		left := min(patience, all-time.Since(begun))
+		left := min(perKeyTimeout, totalTimeout-time.Since(begun))
 		if left <= 0 {
 			undecided++
 			continue
@@ -51,7 +51,7 @@ func linearizable(name string, of func([]history.Op) (porcupine.Model, []history
 		result, info := porcupine.CheckOperationsVerbose(model, history, left)
 		switch result {
 		case porcupine.Illegal:
-			r.violate("no order of the %d operations on %s explains their answers", len(byKey[key]), key)
+			r.addViolation("no order of the %d operations on %s explains their answers", len(byKey[key]), key)
 			var drawing bytes.Buffer
 			if r.Drawing == nil && porcupine.Visualize(model, info, &drawing) == nil {
 				r.Drawing = drawing.Bytes()
@@ -100,8 +100,8 @@ func (s secretState) at(version int) (versionState, bool) {
 	return versionState{}, false
 }
 
-// number returns the version that an operation names.
-func number(op history.Op) int {
+// versionOf returns the version that an operation names.
+func versionOf(op history.Op) int {
 	n, _ := strconv.Atoi(op.In)
 	return n
 }
@@ -151,18 +151,18 @@ var secretModel = porcupine.Model{
 		// In is the version; the answer is 0 when it is deleted, destroyed, dropped, or does not
 		// exist yet.
 		case "read-version":
-			v, there := s.at(number(op))
+			v, there := s.at(versionOf(op))
 			if !there || v.deleted {
 				return op.Version == 0, s
 			}
-			return op.Version == number(op) && op.Out == v.value, s
+			return op.Version == versionOf(op) && op.Out == v.value, s
 		// In is the version; the answer is "not found" unless it is deleted, and not destroyed.
 		case "undelete":
-			v, there := s.at(number(op))
+			v, there := s.at(versionOf(op))
 			possible := there && v.deleted && !v.destroyed
-			return unknown || possible == (op.Out != "not found"), s.set(number(op), restore)
+			return unknown || possible == (op.Out != "not found"), s.set(versionOf(op), restore)
 		case "destroy": // In is the version, which need not exist; the secret must exist
-			return unknown || len(s.versions) > 0 == (op.Out != "not found"), s.set(number(op), destroy)
+			return unknown || len(s.versions) > 0 == (op.Out != "not found"), s.set(versionOf(op), destroy)
 		}
 		return false, s
 	},
@@ -171,9 +171,9 @@ var secretModel = porcupine.Model{
 // Secrets checks operations on single secrets for linearizability: reads, writes, compare-and-set,
 // deletions and undeletions.
 func Secrets(ops []history.Op) Result {
-	return linearizable("linearizable", func(ops []history.Op) (porcupine.Model, []history.Op) {
-		if simple(ops) {
-			return registerModel, settled(ops)
+	return checkLinearizable("linearizable", func(ops []history.Op) (porcupine.Model, []history.Op) {
+		if isPlainRegister(ops) {
+			return registerModel, resolveUnknownOutcomes(ops)
 		}
 		return secretModel, ops
 	}, ops)
@@ -203,5 +203,5 @@ var grantModel = porcupine.Model{
 // Grants checks that each request is allowed or denied by the policy in force. This must hold at
 // every peer as soon as a grant or a revocation is acknowledged.
 func Grants(ops []history.Op) Result {
-	return linearizable("grants and revocations", func(ops []history.Op) (porcupine.Model, []history.Op) { return grantModel, ops }, ops)
+	return checkLinearizable("grants and revocations", func(ops []history.Op) (porcupine.Model, []history.Op) { return grantModel, ops }, ops)
 }

@@ -21,7 +21,7 @@ func Lists(ops []history.Op) Result {
 		byKey[op.Key] = append(byKey[op.Key], op)
 	}
 	for _, key := range byKey {
-		r.list(key)
+		r.checkList(key)
 	}
 	return r
 }
@@ -37,11 +37,11 @@ func elements(s string) []string {
 // returned. The place of an append is the length of the list after it.
 type event struct {
 	history.Op
-	at     int
-	append bool
+	position int
+	append   bool
 }
 
-func (r *Result) list(ops []history.Op) {
+func (r *Result) checkList(ops []history.Op) {
 	var longest []string
 	for _, op := range ops {
 		if l := elements(op.Out); op.F == "read" && op.Outcome == history.OK && len(l) > len(longest) {
@@ -51,7 +51,7 @@ func (r *Result) list(ops []history.Op) {
 	place := map[string]int{}
 	for i, e := range longest {
 		if _, twice := place[e]; twice {
-			r.violate("element %s is in the list twice", e)
+			r.addViolation("element %s is in the list twice", e)
 		}
 		place[e] = i + 1
 	}
@@ -67,7 +67,7 @@ func (r *Result) list(ops []history.Op) {
 		r.Checked++
 		if op.F == "append" && op.Outcome == history.OK {
 			if other, twice := taken[op.Version]; twice {
-				r.violate("%s and %s were acknowledged for one place", show(op), show(other))
+				r.addViolation("%s and %s were acknowledged for one place", formatOp(op), formatOp(other))
 			}
 			taken[op.Version] = op
 		}
@@ -75,14 +75,14 @@ func (r *Result) list(ops []history.Op) {
 		case op.F == "read" && op.Outcome == history.OK:
 			l := elements(op.Out)
 			if !slices.Equal(l, longest[:min(len(l), len(longest))]) {
-				r.violate("%s is no prefix of %v", show(op), longest)
+				r.addViolation("%s is no prefix of %v", formatOp(op), longest)
 			}
 			if len(l) != op.Version {
-				r.violate("%s: a list of %d elements after %d appends", show(op), len(l), op.Version)
+				r.addViolation("%s: a list of %d elements after %d appends", formatOp(op), len(l), op.Version)
 			}
 			for _, e := range l {
 				if a, there := appended[e]; !there || a.Call > op.Return {
-					r.violate("%s has %s, which nobody had appended", show(op), e)
+					r.addViolation("%s has %s, which nobody had appended", formatOp(op), e)
 				}
 			}
 			events = append(events, event{op, len(l), false})
@@ -90,26 +90,26 @@ func (r *Result) list(ops []history.Op) {
 			at, there := place[op.In]
 			switch {
 			case op.Outcome == history.OK && !there && op.Version <= len(longest):
-				r.violate("%s was acknowledged, and is not in the list", show(op))
+				r.addViolation("%s was acknowledged, and is not in the list", formatOp(op))
 			// No read has seen this place yet. It counts all the same: a later read must not be shorter.
 			case op.Outcome == history.OK && !there:
 				events = append(events, event{op, op.Version, true})
 			case op.Outcome == history.Failed && there:
-				r.violate("%s failed, and is in the list", show(op))
+				r.addViolation("%s failed, and is in the list", formatOp(op))
 			case op.Outcome == history.OK && op.Version != at:
-				r.violate("%s is at place %d", show(op), at)
+				r.addViolation("%s is at place %d", formatOp(op), at)
 			}
 			if there {
 				events = append(events, event{op, at, true})
 			}
 		}
 	}
-	r.inTime(events)
+	r.checkRealTimeOrder(events)
 }
 
-// inTime finds an operation whose place is before the place of another one, although that one had
+// checkRealTimeOrder finds an operation whose place is before the place of another one, although that one had
 // returned before the call.
-func (r *Result) inTime(events []event) {
+func (r *Result) checkRealTimeOrder(events []event) {
 	called, returned := slices.Clone(events), slices.Clone(events)
 	slices.SortFunc(called, func(a, b event) int { return cmp.Compare(a.Call, b.Call) })
 	slices.SortFunc(returned, func(a, b event) int { return cmp.Compare(a.Return, b.Return) })
@@ -117,12 +117,12 @@ func (r *Result) inTime(events []event) {
 	next := 0
 	for _, e := range called {
 		for ; next < len(returned) && returned[next].Return < e.Call; next++ {
-			if returned[next].at > farthest.at {
+			if returned[next].position > farthest.position {
 				farthest = returned[next]
 			}
 		}
-		if e.at < farthest.at || e.append && e.at == farthest.at && farthest.at > 0 {
-			r.violate("%s is at place %d, and was called after %s, at place %d", show(e.Op), e.at, show(farthest.Op), farthest.at)
+		if e.position < farthest.position || e.append && e.position == farthest.position && farthest.position > 0 {
+			r.addViolation("%s is at place %d, and was called after %s, at place %d", formatOp(e.Op), e.position, formatOp(farthest.Op), farthest.position)
 		}
 	}
 }

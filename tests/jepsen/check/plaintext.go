@@ -16,7 +16,7 @@ func Plaintext(words []string, dirs ...string) Result {
 	r := Result{Checker: "no plaintext on disk"}
 	needles := map[string][][]byte{}
 	for _, w := range words {
-		needles[w] = forms(w)
+		needles[w] = encodingsOf(w)
 	}
 	for _, dir := range dirs {
 		err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
@@ -31,7 +31,7 @@ func Plaintext(words []string, dirs ...string) Result {
 			for word, forms := range needles {
 				for _, f := range forms {
 					if at := bytes.Index(text, f); at >= 0 {
-						r.violate("%s has a mark of a secret (%s) at byte %d", path, word, at)
+						r.addViolation("%s has a mark of a secret (%s) at byte %d", path, word, at)
 						break
 					}
 				}
@@ -45,8 +45,8 @@ func Plaintext(words []string, dirs ...string) Result {
 	return r
 }
 
-// forms returns the ways in which a word may be written.
-func forms(word string) [][]byte {
+// encodingsOf returns the ways in which a word may be written.
+func encodingsOf(word string) [][]byte {
 	list := [][]byte{[]byte(word), []byte(hex.EncodeToString([]byte(word))), []byte(strings.ToUpper(hex.EncodeToString([]byte(word))))}
 	// The preceding bytes shift the word within the groups of base64. The groups at its edges also
 	// have other bytes, so they are left out.

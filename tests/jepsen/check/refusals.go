@@ -8,15 +8,15 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// expected are the codes of refusals that an attack explains. These refusals are violations:
+// expectedErrorCodes are the codes of refusals that an attack explains. These refusals are violations:
 //
 //   - an internal error
 //   - a record that cannot be decrypted
 //   - an invalid request
 //   - a denial; all clients are superusers, except in the workload grants, which treats a denial as
 //     an answer
-var expected = []secret.Code{secret.CodeNotFound, secret.CodeConflict, secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded,
-	secret.CodeUnknown, secret.CodeExpired, secret.CodeForgotten}
+var expectedErrorCodes = []secret.Code{secret.CodeNotFound, secret.CodeConflict, secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded,
+	secret.CodeOutcomeUnknown, secret.CodeExpired, secret.CodeCompacted}
 
 // Refusals finds operations that were refused for a reason that no attack explains.
 func Refusals(ops []history.Op) Result {
@@ -27,8 +27,8 @@ func Refusals(ops []history.Op) Result {
 		}
 		r.Checked++
 		for code := range strings.FieldsSeq(op.Codes) {
-			if !slices.Contains(expected, secret.Code(code)) {
-				r.violate("%s was refused with %q: %s", show(op), code, op.Error)
+			if !slices.Contains(expectedErrorCodes, secret.Code(code)) {
+				r.addViolation("%s was refused with %q: %s", formatOp(op), code, op.Error)
 			}
 		}
 	}

@@ -35,12 +35,12 @@ var registerModel = porcupine.Model{
 	},
 }
 
-// simple reports whether a secret was only read and written.
-func simple(ops []history.Op) bool {
+// isPlainRegister reports whether a secret was only read and written.
+func isPlainRegister(ops []history.Op) bool {
 	return !slices.ContainsFunc(ops, func(op history.Op) bool { return op.F != "read" && op.F != "write" })
 }
 
-// settled returns the history of a register with fewer unknown outcomes.
+// resolveUnknownOutcomes returns the history of a register with fewer unknown outcomes.
 //
 //   - A write of unknown outcome whose value was read made the version that was read.
 //   - A write whose value was never read may have made a version that no other known write made.
@@ -49,7 +49,7 @@ func simple(ops []history.Op) bool {
 //     without it.
 //   - A write that expected a version can only have made the next one. It is left out when another
 //     write made that version.
-func settled(ops []history.Op) (rest []history.Op) {
+func resolveUnknownOutcomes(ops []history.Op) (rest []history.Op) {
 	written, read := map[string]int{}, map[string]int{}
 	last := 0
 	for _, op := range ops {

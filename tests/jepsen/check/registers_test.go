@@ -57,9 +57,9 @@ func TestRegistersAreJudgedAsSecrets(t *testing.T) {
 		}
 		want := judge(secretModel, ops)
 		verdicts[want]++
-		if got := judge(registerModel, settled(ops)); got != want {
+		if got := judge(registerModel, resolveUnknownOutcomes(ops)); got != want {
 			for _, op := range ops {
-				t.Log(show(op))
+				t.Log(formatOp(op))
 			}
 			t.Fatalf("in order: %t, and settled: %t", want, got)
 		}

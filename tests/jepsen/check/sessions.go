@@ -34,7 +34,7 @@ func Sessions(ops []history.Op) Result {
 		r.Checked++
 		s := session{op.Process, op.Key}
 		if last := newest[s]; op.Version < last.Version {
-			r.violate("%s, after %s", show(op), show(last))
+			r.addViolation("%s, after %s", formatOp(op), formatOp(last))
 		} else {
 			newest[s] = op
 		}
@@ -42,10 +42,10 @@ func Sessions(ops []history.Op) Result {
 			continue
 		}
 		if was, known := written[version{op.Key, op.Version}]; known && was != op.Out {
-			r.violate("%s, but %q was written with that version", show(op), was)
+			r.addViolation("%s, but %q was written with that version", formatOp(op), was)
 		}
 		if w, there := by[value{op.Key, op.Out}]; !there || w.Outcome == history.Failed || w.Call > op.Return {
-			r.violate("%s has what nobody had written", show(op))
+			r.addViolation("%s has what nobody had written", formatOp(op))
 		}
 	}
 	return r

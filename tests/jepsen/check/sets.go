@@ -27,12 +27,12 @@ func Sets(ops []history.Op) Result {
 		for _, e := range elements(read.Out) {
 			seen[e] = true
 			if op, there := added[e]; !there || op.Outcome == history.Failed || op.Call > read.Return {
-				r.violate("%s was never added, and is in a read at peer %d", e, read.Peer)
+				r.addViolation("%s was never added, and is in a read at peer %d", e, read.Peer)
 			}
 		}
 		for e, op := range added {
 			if op.Outcome == history.OK && op.Return < read.Call && !seen[e] {
-				r.violate("%s is not in a read at peer %d called at %s", show(op), read.Peer, read.Call)
+				r.addViolation("%s is not in a read at peer %d called at %s", formatOp(op), read.Peer, read.Call)
 			}
 		}
 	}
@@ -64,7 +64,7 @@ func Sealed(ops []history.Op) Result {
 		r.Checked++
 		for _, s := range spans {
 			if op.Call > s.from.Return && op.Return < s.to.Call {
-				r.violate("%s was answered while the cluster was sealed, from %s to %s", show(op), s.from.Return, s.to.Call)
+				r.addViolation("%s was answered while the cluster was sealed, from %s to %s", formatOp(op), s.from.Return, s.to.Call)
 			}
 		}
 	}

@@ -6,8 +6,8 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// kinds maps the functions of workloads to the names of events in watches.
-var kinds = map[string]string{"write": "put", "delete": "deleted"}
+// eventKindByFunction maps the functions of workloads to the names of events in watches.
+var eventKindByFunction = map[string]string{"write": "put", "delete": "deleted"}
 
 // change is an event of a watch. One entry of the log, with its index, may make many changes.
 type change struct {
@@ -16,8 +16,8 @@ type change struct {
 	version   int
 }
 
-// anywhere returns the part of a change that is known when its outcome is not.
-func (e change) anywhere() change { return change{kind: e.kind, key: e.key} }
+// withoutPosition returns the part of a change that is known when its outcome is not.
+func (e change) withoutPosition() change { return change{kind: e.kind, key: e.key} }
 
 // Watches checks the events that watches received. A watch covers the indexes from its beginning to
 // its last event. It must have received each acknowledged change in that range once, in the order
@@ -27,11 +27,11 @@ func Watches(ops []history.Op) Result {
 	r := Result{Checker: "watches"}
 	done, maybe := map[change]history.Op{}, map[change]bool{}
 	for _, op := range ops {
-		e := change{op.Index, kinds[op.F], op.Key, op.Version}
+		e := change{op.Index, eventKindByFunction[op.F], op.Key, op.Version}
 		switch {
 		case e.kind == "":
 		case op.Outcome == history.Unknown:
-			maybe[e.anywhere()] = true
+			maybe[e.withoutPosition()] = true
 		case op.Outcome == history.OK && op.Version > 0: // otherwise there was nothing to delete
 			done[e] = op
 		}
@@ -59,21 +59,21 @@ func Watches(ops []history.Op) Result {
 		for _, text := range elements(op.Out) {
 			var e change
 			if n, _ := fmt.Sscanf(text, "%d %s %s [%d]", &e.index, &e.kind, &e.key, &e.version); n != 4 {
-				r.violate("%s: %q is no event", show(op), text)
+				r.addViolation("%s: %q is no event", formatOp(op), text)
 				continue
 			}
 			if s.told[e] {
-				r.violate("%s was told %q twice", show(op), text)
+				r.addViolation("%s was told %q twice", formatOp(op), text)
 			}
 			if e.index < last || e.index > to {
-				r.violate("%s was told %q, out of order", show(op), text)
+				r.addViolation("%s was told %q, out of order", formatOp(op), text)
 			}
 			last, s.told[e] = e.index, true
 			switch made, acknowledged := done[e]; {
 			case acknowledged && made.Call > op.Return:
-				r.violate("%s was told %q before it was asked for: %s", show(op), text, show(made))
-			case !acknowledged && !maybe[e.anywhere()]:
-				r.violate("%s was told %q, which was not done", show(op), text)
+				r.addViolation("%s was told %q before it was asked for: %s", formatOp(op), text, formatOp(made))
+			case !acknowledged && !maybe[e.withoutPosition()]:
+				r.addViolation("%s was told %q, which was not done", formatOp(op), text)
 			}
 		}
 		s.at = to
@@ -87,11 +87,11 @@ func Watches(ops []history.Op) Result {
 	for name, s := range streams {
 		missed := func(e change, why string) {
 			if e.index > s.begin && e.index <= s.at && !s.told[e] {
-				r.violate("watch %s came from index %d to %d and was not told of %v, %s", name, s.begin, s.at, e, why)
+				r.addViolation("watch %s came from index %d to %d and was not told of %v, %s", name, s.begin, s.at, e, why)
 			}
 		}
 		for e, op := range done {
-			missed(e, show(op))
+			missed(e, formatOp(op))
 		}
 		for e := range told {
 			missed(e, "as another watch was")

@@ -17,13 +17,13 @@ import (
 
 // Count holds the results of one scenario with one handler.
 type Count struct {
-	Scenario Scenario       `json:"scenario"`
-	Handler  Handler        `json:"handler"`
-	Tries    int            `json:"tries"`
-	Void     int            `json:"void"`   // tries that mean nothing; Tries does not include them
-	Caught   int            `json:"caught"` // tries with a violation
-	Kinds    map[string]int `json:"kinds,omitempty"`
-	First    []string       `json:"first,omitempty"` // violations of the first try that found any
+	Scenario     Scenario         `json:"scenario"`
+	Handler      HeartbeatHandler `json:"handler"`
+	Tries        int              `json:"tries"`
+	Inconclusive int              `json:"void"`   // tries that mean nothing; Tries does not include them
+	Caught       int              `json:"caught"` // tries with a violation
+	Kinds        map[string]int   `json:"kinds,omitempty"`
+	First        []string         `json:"first,omitempty"` // violations of the first try that found any
 }
 
 // Counts holds all results. They are kept in a file, so that a long run can resume.
@@ -69,7 +69,7 @@ func (c *Counts) save() error {
 }
 
 // Of returns the count of a scenario with a handler.
-func (c *Counts) Of(s Scenario, h Handler) *Count {
+func (c *Counts) Of(s Scenario, h HeartbeatHandler) *Count {
 	for _, n := range c.List {
 		if n.Scenario == s && n.Handler == h {
 			return n
@@ -80,11 +80,11 @@ func (c *Counts) Of(s Scenario, h Handler) *Count {
 	return n
 }
 
-// enough is how many violations the library's handler must cause. times is how many tries the
+// minViolations is how many violations the library's handler must cause. times is how many tries the
 // product's handler gets for each try of the library's.
 const (
-	enough = 5
-	times  = 10
+	minViolations   = 5
+	triesMultiplier = 10
 )
 
 // Run makes tries of both scenarios. The library's handler gets tries until it has caused enough
@@ -92,12 +92,12 @@ const (
 // the disks of the followers stall under each handler.
 func (c *Counts) Run(ctx context.Context, tries, parallel int) error {
 	for _, s := range []Scenario{Frozen, Stalled} {
-		stock := c.Of(s, Stock)
-		if err := c.make(ctx, stock, parallel, func() bool { return stock.Caught >= enough || stock.Tries >= tries }); err != nil {
+		stock := c.Of(s, LibraryHandler)
+		if err := c.runTries(ctx, stock, parallel, func() bool { return stock.Caught >= minViolations || stock.Tries >= tries }); err != nil {
 			return err
 		}
-		ours := c.Of(s, Ours)
-		if err := c.make(ctx, ours, parallel, func() bool { return ours.Caught > 0 || ours.Tries >= times*stock.Tries }); err != nil {
+		ours := c.Of(s, ProductHandler)
+		if err := c.runTries(ctx, ours, parallel, func() bool { return ours.Caught > 0 || ours.Tries >= triesMultiplier*stock.Tries }); err != nil {
 			return err
 		}
 		if ours.Caught > 0 {
@@ -108,9 +108,9 @@ func (c *Counts) Run(ctx context.Context, tries, parallel int) error {
 		return nil
 	}
 	var stalls []Stalls
-	for _, s := range stallings {
-		for _, h := range []Handler{Stock, Ours, Loop} {
-			result, err := stall(ctx, h, s, 21*time.Second)
+	for _, s := range stallSettings {
+		for _, h := range []HeartbeatHandler{LibraryHandler, ProductHandler, MainLoopHandler} {
+			result, err := runStallScenario(ctx, h, s, 21*time.Second)
 			if err != nil {
 				return err
 			}
@@ -121,8 +121,8 @@ func (c *Counts) Run(ctx context.Context, tries, parallel int) error {
 	return c.save()
 }
 
-// make makes tries until done returns true. It returns an error when most tries are void.
-func (c *Counts) make(ctx context.Context, n *Count, parallel int, done func() bool) error {
+// runTries makes tries until done returns true. It returns an error when most tries are void.
+func (c *Counts) runTries(ctx context.Context, n *Count, parallel int, done func() bool) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var wait sync.WaitGroup
@@ -139,7 +139,7 @@ func (c *Counts) make(ctx context.Context, n *Count, parallel int, done func() b
 				if ctx.Err() != nil {
 					return
 				}
-				if err := c.Note(n, violations, err); err != nil {
+				if err := c.Record(n, violations, err); err != nil {
 					cancel(err)
 				}
 			}
@@ -149,13 +149,13 @@ func (c *Counts) make(ctx context.Context, n *Count, parallel int, done func() b
 	return context.Cause(ctx)
 }
 
-// Note counts a try, and saves the file.
-func (c *Counts) Note(n *Count, violations []string, err error) error {
+// Record counts a try, and saves the file.
+func (c *Counts) Record(n *Count, violations []string, err error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case errors.Is(err, ErrVoid):
-		if n.Void++; n.Void > 50+3*n.Tries {
+	case errors.Is(err, ErrInconclusive):
+		if n.Inconclusive++; n.Inconclusive > 50+3*n.Tries {
 			return fmt.Errorf("%s with %s: most tries do not bring it about, the last because %w", n.Scenario, n.Handler, err)
 		}
 	case err != nil:
@@ -182,14 +182,14 @@ func (c *Counts) Verdict() error {
 	var failed error
 	for _, n := range c.List {
 		switch {
-		case n.Handler == Ours && n.Caught > 0:
+		case n.Handler == ProductHandler && n.Caught > 0:
 			failed = errors.Join(failed, fmt.Errorf("%s: the product's handler lets entries be forged: %d of %d tries", n.Scenario, n.Caught, n.Tries))
-		case n.Handler == Stock && n.Caught == 0:
+		case n.Handler == LibraryHandler && n.Caught == 0:
 			failed = errors.Join(failed, fmt.Errorf("%s: %d tries did not catch the library's handler: the reproducer cannot fail", n.Scenario, n.Tries))
 		}
 	}
 	for _, s := range c.Stalls {
-		if s.Handler == Ours && s.Changes > 0 {
+		if s.Handler == ProductHandler && s.Changes > 0 {
 			failed = errors.Join(failed, fmt.Errorf("stalling disks of followers cost %d leaders", s.Changes))
 		}
 	}

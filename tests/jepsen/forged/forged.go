@@ -39,31 +39,31 @@ const (
 	Stalled Scenario = "U1"
 )
 
-// quick is the timing of most nodes. With it, a try takes seconds.
-var quick = timing{150 * time.Millisecond, 75 * time.Millisecond}
+// fastTiming is the timing of most nodes. With it, a try takes seconds.
+var fastTiming = timing{150 * time.Millisecond, 75 * time.Millisecond}
 
-// ErrVoid means that a try did not reach the scenario, and so means nothing.
-var ErrVoid = errors.New("void")
+// ErrInconclusive means that a try did not reach the scenario, and so means nothing.
+var ErrInconclusive = errors.New("void")
 
-// Try plays a scenario once, and returns the violations. The error is ErrVoid, or means that the
+// Try plays a scenario once, and returns the violations. The error is ErrInconclusive, or means that the
 // test itself failed.
-func Try(ctx context.Context, s Scenario, h Handler) (violations []string, err error) {
-	timings := [nodes]timing{quick, quick, quick}
+func Try(ctx context.Context, s Scenario, h HeartbeatHandler) (violations []string, err error) {
+	timings := [nodes]timing{fastTiming, fastTiming, fastTiming}
 	if s == Frozen {
-		timings[0] = timing{30 * quick.heartbeat, 30 * quick.lease}
+		timings[0] = timing{30 * fastTiming.heartbeat, 30 * fastTiming.lease}
 	}
 	c, err := start(h, timings)
 	if err != nil {
 		return nil, err
 	}
 	defer c.stop()
-	ctx, cancel := context.WithTimeoutCause(ctx, 30*time.Second, fmt.Errorf("%w: it takes too long", ErrVoid))
+	ctx, cancel := context.WithTimeoutCause(ctx, 30*time.Second, fmt.Errorf("%w: it takes too long", ErrInconclusive))
 	defer cancel()
-	if err := c.meet(ctx, s); err != nil {
+	if err := c.provokeLeaderOverlap(ctx, s); err != nil {
 		return nil, err
 	}
-	settled := c.settle(ctx)
-	if violations = c.judge(); len(violations) > 0 {
+	settled := c.awaitConvergence(ctx)
+	if violations = c.findViolations(); len(violations) > 0 {
 		return violations, nil
 	}
 	return nil, settled
@@ -81,7 +81,7 @@ type cluster struct {
 
 func (c *cluster) stop() {
 	for _, n := range c.nodes {
-		n.release()
+		n.releaseDisk()
 	}
 	var wait sync.WaitGroup
 	for _, n := range c.nodes {
@@ -99,20 +99,20 @@ func (c *cluster) stop() {
 	c.writes.Wait()
 }
 
-// release ends a write that hangs.
-func (n *node) release() {
+// releaseDisk ends a write that hangs.
+func (n *node) releaseDisk() {
 	if hang := n.disk.hang.Swap(nil); hang != nil {
 		close(*hang)
 	}
 }
 
-// meet lets an old leader write while it hears of the next one.
-func (c *cluster) meet(ctx context.Context, s Scenario) error {
+// provokeLeaderOverlap lets an old leader write while it hears of the next one.
+func (c *cluster) provokeLeaderOverlap(ctx context.Context, s Scenario) error {
 	old := c.nodes[0]
-	if err := c.lead(ctx, old); err != nil {
+	if err := c.makeLeader(ctx, old); err != nil {
 		return err
 	}
-	if err := c.settle(ctx); err != nil {
+	if err := c.awaitConvergence(ctx); err != nil {
 		return err
 	}
 	if s == Stalled {
@@ -125,7 +125,7 @@ func (c *cluster) meet(ctx context.Context, s Scenario) error {
 		pause = 10 * time.Millisecond
 		write()
 	}
-	next, err := c.leader(ctx, c.nodes[1:])
+	next, err := c.awaitLeader(ctx, c.nodes[1:])
 	if err != nil {
 		return err
 	}
@@ -146,11 +146,11 @@ func (c *cluster) meet(ctx context.Context, s Scenario) error {
 		}
 	}
 	// On a busy machine, it may have lost an election since.
-	if next, err = c.leader(ctx, c.nodes[1:]); err != nil {
+	if next, err = c.awaitLeader(ctx, c.nodes[1:]); err != nil {
 		return err
 	}
-	if !old.leads() || next.term() <= old.term() || s == Stalled && !old.disk.hung.Load() {
-		return fmt.Errorf("%w: there are no two leaders at the heal", ErrVoid)
+	if !old.isLeader() || next.term() <= old.term() || s == Stalled && !old.disk.hung.Load() {
+		return fmt.Errorf("%w: there are no two leaders at the heal", ErrInconclusive)
 	}
 	healed := time.Now()
 	c.network.heal()
@@ -161,7 +161,7 @@ func (c *cluster) meet(ctx context.Context, s Scenario) error {
 	for isolated := s != Stalled; time.Since(healed) < 300*time.Millisecond; {
 		since := time.Since(healed)
 		if since >= release {
-			old.release()
+			old.releaseDisk()
 		}
 		if !isolated && since >= cut {
 			c.network.isolate(next.number)
@@ -173,7 +173,7 @@ func (c *cluster) meet(ctx context.Context, s Scenario) error {
 		}
 	}
 	if s == Stalled { // the other two nodes continue without the new leader
-		_, err := c.leader(ctx, []*node{old, c.nodes[3-next.number]})
+		_, err := c.awaitLeader(ctx, []*node{old, c.nodes[3-next.number]})
 		if err != nil && ctx.Err() != nil {
 			return err
 		}
@@ -191,10 +191,10 @@ func (c *cluster) writer(n *node, name string) func() {
 	}
 }
 
-// lead makes the node n the leader.
-func (c *cluster) lead(ctx context.Context, n *node) error {
+// makeLeader makes the node n the leader.
+func (c *cluster) makeLeader(ctx context.Context, n *node) error {
 	for {
-		l, err := c.leader(ctx, c.nodes)
+		l, err := c.awaitLeader(ctx, c.nodes)
 		if err != nil || l == n {
 			return err
 		}
@@ -206,17 +206,17 @@ func (c *cluster) lead(ctx context.Context, n *node) error {
 	}
 }
 
-// leader waits until one of the given nodes leads.
-func (c *cluster) leader(ctx context.Context, of []*node) (*node, error) {
+// awaitLeader waits until one of the given nodes leads.
+func (c *cluster) awaitLeader(ctx context.Context, of []*node) (*node, error) {
 	limit := time.Now().Add(5 * time.Second)
 	for {
 		for _, n := range of {
-			if n.leads() {
+			if n.isLeader() {
 				return n, nil
 			}
 		}
 		if time.Now().After(limit) {
-			return nil, fmt.Errorf("%w: nobody leads", ErrVoid)
+			return nil, fmt.Errorf("%w: nobody leads", ErrInconclusive)
 		}
 		if err := sleep(ctx, time.Millisecond); err != nil {
 			return nil, err
@@ -224,12 +224,12 @@ func (c *cluster) leader(ctx context.Context, of []*node) (*node, error) {
 	}
 }
 
-// settle waits until a last write is applied on all nodes.
-func (c *cluster) settle(ctx context.Context) error {
+// awaitConvergence waits until a last write is applied on all nodes.
+func (c *cluster) awaitConvergence(ctx context.Context) error {
 	limit := time.Now().Add(4 * time.Second)
 	for time.Now().Before(limit) {
 		for _, n := range c.nodes {
-			if !n.leads() {
+			if !n.isLeader() {
 				continue
 			}
 			f := n.raft.Load().Apply([]byte("last"), 100*time.Millisecond)
@@ -249,7 +249,7 @@ func (c *cluster) settle(ctx context.Context) error {
 			return err
 		}
 	}
-	return fmt.Errorf("%w: it does not settle", ErrVoid)
+	return fmt.Errorf("%w: it does not settle", ErrInconclusive)
 }
 
 // applied returns the index that all state machines have reached.

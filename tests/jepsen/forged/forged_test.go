@@ -11,16 +11,16 @@ import (
 func TestSlowFrozenLeader(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
-		handler Handler
+		handler HeartbeatHandler
 		tries   int
 		forges  bool
-	}{{Stock, 40, true}, {Ours, 3, false}} {
+	}{{LibraryHandler, 40, true}, {ProductHandler, 3, false}} {
 		t.Run(string(tc.handler), func(t *testing.T) {
 			t.Parallel()
 			for try := 0; try < tc.tries; {
 				violations, err := Try(t.Context(), Frozen, tc.handler)
 				switch {
-				case errors.Is(err, ErrVoid): // on a busy machine, another node was elected
+				case errors.Is(err, ErrInconclusive): // on a busy machine, another node was elected
 					t.Log(err)
 					continue
 				case err != nil:

@@ -16,14 +16,14 @@ import (
 	"github.com/spike-ha/spike-ha/internal/heartbeat"
 )
 
-// Handler is a way to answer heartbeats.
-type Handler string
+// HeartbeatHandler is a way to answer heartbeats.
+type HeartbeatHandler string
 
 // The handlers.
 const (
-	Stock Handler = "stock" // the library's handler, in the connection's goroutine
-	Ours  Handler = "ours"  // the product's handler
-	Loop  Handler = "loop"  // only the main loop answers: as safe as Ours, but less available
+	LibraryHandler  HeartbeatHandler = "stock" // the library's handler, in the connection's goroutine
+	ProductHandler  HeartbeatHandler = "ours"  // the product's handler
+	MainLoopHandler HeartbeatHandler = "loop"  // only the main loop answers: as safe as ProductHandler, but less available
 )
 
 // network is TCP on the loopback interface. A cut link loses its connections, and refuses new ones.
@@ -117,14 +117,14 @@ func (d *disk) StoreLogs(logs []*raft.Log) error {
 	return d.InmemStore.StoreLogs(logs)
 }
 
-// machine remembers the entries that it was given.
-type machine struct {
+// recordingFSM remembers the entries that it was given.
+type recordingFSM struct {
 	mu      sync.Mutex // guards the fields below
 	applied map[uint64]entry
 	last    uint64
 }
 
-func (m *machine) Apply(l *raft.Log) any {
+func (m *recordingFSM) Apply(l *raft.Log) any {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.applied[l.Index] = entry{l.Term, l.Type, string(l.Data)}
@@ -132,8 +132,8 @@ func (m *machine) Apply(l *raft.Log) any {
 	return nil
 }
 
-func (m *machine) Snapshot() (raft.FSMSnapshot, error) { return nil, errors.ErrUnsupported }
-func (m *machine) Restore(io.ReadCloser) error         { return errors.ErrUnsupported }
+func (m *recordingFSM) Snapshot() (raft.FSMSnapshot, error) { return nil, errors.ErrUnsupported }
+func (m *recordingFSM) Restore(io.ReadCloser) error         { return errors.ErrUnsupported }
 
 // node is one of the three nodes that run Raft.
 type node struct {
@@ -141,7 +141,7 @@ type node struct {
 	listener  net.Listener
 	transport raft.Transport
 	disk      *disk
-	machine   *machine
+	machine   *recordingFSM
 	raft      atomic.Pointer[raft.Raft]
 }
 
@@ -151,11 +151,11 @@ const nodes = 3
 type timing struct{ heartbeat, lease time.Duration }
 
 // start runs three nodes in this process. The caller must stop them.
-func start(h Handler, timings [nodes]timing) (c *cluster, err error) {
+func start(h HeartbeatHandler, timings [nodes]timing) (c *cluster, err error) {
 	c = &cluster{network: &network{cut: map[[2]int]bool{}, conns: map[net.Conn][2]int{}}, acked: map[uint64]string{}}
 	var members raft.Configuration
 	for i := range nodes {
-		n := &node{number: i, machine: &machine{applied: map[uint64]entry{}}, disk: &disk{InmemStore: raft.NewInmemStore(), stored: map[uint64][]entry{}}}
+		n := &node{number: i, machine: &recordingFSM{applied: map[uint64]entry{}}, disk: &disk{InmemStore: raft.NewInmemStore(), stored: map[uint64][]entry{}}}
 		if n.listener, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
 			c.stop()
 			return nil, err
@@ -171,7 +171,7 @@ func start(h Handler, timings [nodes]timing) (c *cluster, err error) {
 		config.SnapshotThreshold, config.SnapshotInterval = math.MaxUint64>>1, time.Hour
 		config.NoLegacyTelemetry = true
 		config.Logger = hclog.NewNullLogger()
-		n.transport = n.answering(h, &stream{n.listener, c.network, i, c.nodes})
+		n.transport = n.transportWith(h, &stream{n.listener, c.network, i, c.nodes})
 		snapshots := raft.NewDiscardSnapshotStore()
 		err := raft.BootstrapCluster(config, n.disk, n.disk, snapshots, n.transport, members)
 		if err == nil {
@@ -188,17 +188,17 @@ func start(h Handler, timings [nodes]timing) (c *cluster, err error) {
 	return c, nil
 }
 
-// answering returns the transport with the given heartbeat handler.
-func (n *node) answering(h Handler, s *stream) raft.Transport {
+// transportWith returns the transport with the given heartbeat handler.
+func (n *node) transportWith(h HeartbeatHandler, s *stream) raft.Transport {
 	inner := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: s, MaxPool: 3, MaxRPCsInFlight: 1, Timeout: time.Second, Logger: hclog.NewNullLogger()})
-	grace := heartbeat.Grace
+	grace := heartbeat.ResponderDelay
 	switch h {
-	case Stock:
+	case LibraryHandler:
 		return inner
-	case Loop:
+	case MainLoopHandler:
 		grace = math.MaxInt64
 	}
-	t := heartbeat.New(inner, grace, func() (heartbeat.Peek, bool) {
+	t := heartbeat.New(inner, grace, func() (heartbeat.RaftState, bool) {
 		r := n.raft.Load()
 		return r, r != nil
 	})
@@ -218,11 +218,11 @@ func (c *cluster) write(n *node, data string) {
 	})
 }
 
-func (n *node) leads() bool { return n.raft.Load().State() == raft.Leader }
+func (n *node) isLeader() bool { return n.raft.Load().State() == raft.Leader }
 
 func (n *node) term() uint64 { return n.raft.Load().CurrentTerm() }
 
-// same reports whether two entries have the same kind and data.
-func (e entry) same(o entry) bool {
+// equal reports whether two entries have the same kind and data.
+func (e entry) equal(o entry) bool {
 	return e.kind == o.kind && bytes.Equal([]byte(e.data), []byte(o.data))
 }

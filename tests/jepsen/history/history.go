@@ -29,8 +29,8 @@ const (
 // Forever is the return time of an operation with an unknown outcome.
 const Forever = time.Duration(math.MaxInt64)
 
-// Anybody is the peer of a client that may ask any peer.
-const Anybody = -1
+// AnyPeer is the peer of a client that may ask any peer.
+const AnyPeer = -1
 
 // Op is one operation. The meaning of the later fields depends on the workload.
 type Op struct {
@@ -56,8 +56,8 @@ type Op struct {
 	Final   bool   `json:"final,omitempty"` // made after the end of the last fault
 }
 
-// Undone returns the error of an operation that did not succeed.
-func (o Op) Undone() error {
+// Err returns the error of an operation that did not succeed.
+func (o Op) Err() error {
 	if o.Outcome != OK {
 		return errors.New(o.Error)
 	}
@@ -103,19 +103,19 @@ func (r *Recorder) Ops() []Op {
 	return ops
 }
 
-// OKs counts the successful operations of each peer that were called after since. It leaves out
+// SuccessesByPeer counts the successful operations of each peer that were called after since. It leaves out
 // reads that a peer may answer while it is cut off.
-func (r *Recorder) OKs(since time.Duration) map[int]int {
+func (r *Recorder) SuccessesByPeer(since time.Duration) map[int]int {
 	return r.count(since, func(op Op) bool { return op.Outcome == OK })
 }
 
-// Changes counts the operations among them that changed something.
-func (r *Recorder) Changes(since time.Duration) map[int]int {
+// ChangesByPeer counts the operations among them that changed something.
+func (r *Recorder) ChangesByPeer(since time.Duration) map[int]int {
 	return r.count(since, func(op Op) bool { return op.Outcome == OK && op.Index > 0 })
 }
 
-// Served is like OKs, without the denials.
-func (r *Recorder) Served(since time.Duration) map[int]int {
+// ServedByPeer is like SuccessesByPeer, without the denials.
+func (r *Recorder) ServedByPeer(since time.Duration) map[int]int {
 	return r.count(since, func(op Op) bool { return op.Outcome == OK && op.Out != "denied" })
 }
 
@@ -160,7 +160,7 @@ func Read(r io.Reader) (ops []Op, err error) {
 	}
 }
 
-// Of returns the operations of the given workloads.
-func Of(ops []Op, workloads ...string) []Op {
+// FilterByWorkload returns the operations of the given workloads.
+func FilterByWorkload(ops []Op, workloads ...string) []Op {
 	return slices.DeleteFunc(slices.Clone(ops), func(op Op) bool { return !slices.Contains(workloads, op.Workload) })
 }

@@ -17,37 +17,37 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// jumps are done in turn. The first one passes the deadline of a version, but not the end of an SVID. After
+// clockJumpSizes are done in turn. The first one passes the deadline of a version, but not the end of an SVID. After
 // the others, the peer may refuse all certificates.
-var jumps = []time.Duration{20 * time.Minute, -45 * time.Second, 365 * 24 * time.Hour, -20 * time.Minute}
+var clockJumpSizes = []time.Duration{20 * time.Minute, -45 * time.Second, 365 * 24 * time.Hour, -20 * time.Minute}
 
 // deleteAfter is the life of the versions that a jump must not delete. It is longer than any fault.
 const deleteAfter = 15 * time.Minute
 
-// clockJumps change the wall clock of one process. They write to its memory, which needs root.
-func clockJumps() []Nemesis {
+// clockJumpNemeses change the wall clock of one process. They write to its memory, which needs root.
+func clockJumpNemeses() []Nemesis {
 	return []Nemesis{{Name: "clock-jump", About: "the leader's wall clock jumps ahead or back, by seconds or by a year",
-		Privileged: true, Faults: len(jumps), Do: led(jumpClock)}}
+		NeedsRoot: true, Faults: len(clockJumpSizes), Inject: withLeader(jumpClock)}}
 }
 
 // jumpClock writes a version with a deadline, and makes the leader's clock jump. Then it writes another
 // version through that peer. Both must stay, with the right times.
-func jumpClock(ctx context.Context, t *Target, leader int) (Harm, error) {
-	by, name := jumps[t.struck%len(jumps)], harness.PeerName(leader)
+func jumpClock(ctx context.Context, t *Target, leader int) (Fault, error) {
+	by, name := clockJumpSizes[t.nextCase%len(clockJumpSizes)], harness.PeerName(leader)
 	path, begun := fmt.Sprintf("clock/%d", t.Recorder.Now()), time.Now()
 	request := types.MetadataRequest{Path: path, DeleteAfterSeconds: new(uint64(deleteAfter.Seconds()))}
 	if _, err := t.Operator.PutMetadata(ctx, request); err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	direct, done, err := t.Client(ctx, harness.Superuser, leader)
+	direct, done, err := t.Client(ctx, harness.SuperuserPath, leader)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	defer done()
 	// The history must have these writes, because the audit logs do.
 	put := func(ctx context.Context) (err error) {
-		t.Recorder.Do(history.Op{Workload: "clock", F: "put", Peer: history.Anybody}, func(op *history.Op) {
-			var made types.ChangeAnswer
+		t.Recorder.Do(history.Op{Workload: "clock", F: "put", Peer: history.AnyPeer}, func(op *history.Op) {
+			var made types.ChangeResponse
 			if made, err = direct.Put(ctx, path, map[string]string{"v": "x"}, nil); err != nil {
 				op.Outcome, op.Error = history.Unknown, err.Error()
 				return
@@ -57,20 +57,20 @@ func jumpClock(ctx context.Context, t *Target, leader int) (Harm, error) {
 		return err
 	}
 	if err := put(ctx); err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	pid, _, _ := t.Peer(leader).Running()
+	pid, _, _ := t.Peer(leader).PID()
 	if err := shiftClock(pid, by); err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	t.struck++
+	t.nextCase++
 	limit, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	_ = put(limit) // the peer may refuse the client's certificate now
-	harm := Harm{What: fmt.Sprintf("the clock of %s jumps by %s", name, by), Excused: []int{leader},
-		Undo:  func(context.Context) error { return shiftClock(pid, 0) },
-		After: func(ctx context.Context) error { return t.checkVersionTimes(ctx, path, begun) }}
-	if by == jumps[0] {
+	harm := Fault{Description: fmt.Sprintf("the clock of %s jumps by %s", name, by), Excused: []int{leader},
+		Undo:       func(context.Context) error { return shiftClock(pid, 0) },
+		CheckAfter: func(ctx context.Context) error { return t.checkVersionTimes(ctx, path, begun) }}
+	if by == clockJumpSizes[0] {
 		harm.Excused, harm.Running = nil, t.peers()
 		harm.Check = func(ctx context.Context) error { return t.awaitSkewAlarm(ctx, name) }
 	}
@@ -101,7 +101,7 @@ func (t *Target) checkVersionTimes(ctx context.Context, path string, begun time.
 func (t *Target) awaitSkewAlarm(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
-	isSkew := func(a types.Alarm) bool { return a.Kind == clock.Alarm }
+	isSkew := func(a types.Alarm) bool { return a.Kind == clock.AlarmSkew }
 	return harness.Poll(ctx, func() error {
 		status, err := t.Operator.Status(ctx)
 		for _, p := range status.Peers {
@@ -109,7 +109,7 @@ func (t *Target) awaitSkewAlarm(ctx context.Context, name string) error {
 				return nil
 			}
 		}
-		return errors.Join(fmt.Errorf("%s has no alarm %s", name, clock.Alarm), err)
+		return errors.Join(fmt.Errorf("%s has no alarm %s", name, clock.AlarmSkew), err)
 	})
 }
 

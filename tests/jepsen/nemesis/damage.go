@@ -15,10 +15,10 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// damages change the files of one peer while it is stopped. After its start, the peer must report
+// fileDamageNemeses change the files of one peer while it is stopped. After its start, the peer must report
 // the damage and end, so that an operator gives it new data. Otherwise it must have all its
 // previous data.
-func damages() (list []Nemesis) {
+func fileDamageNemeses() (list []Nemesis) {
 	for _, kind := range []struct{ name, what, files string }{
 		{"log", "the Raft log, with term and vote", "raft/log.db"},
 		{"snapshot", "a snapshot", "raft/snapshots/*/*"},
@@ -32,17 +32,17 @@ func damages() (list []Nemesis) {
 				// A peer that gets a contradicting snapshot ends, and continues after a restart.
 				o.Supervise = true
 			},
-			Do: func(ctx context.Context, t *Target) (Harm, error) { return t.damaged(ctx, kind.files) }})
+			Inject: func(ctx context.Context, t *Target) (Fault, error) { return t.damageFiles(ctx, kind.files) }})
 	}
 	return list
 }
 
-func (t *Target) damaged(ctx context.Context, files string) (Harm, error) {
+func (t *Target) damageFiles(ctx context.Context, files string) (Fault, error) {
 	victim := t.voters()[0]
 	there := func() (found []string, err error) {
 		err = harness.Poll(ctx, func() error {
 			found, err = filepath.Glob(filepath.Join(t.DataDir(victim), files))
-			found = slices.DeleteFunc(found, unfinished)
+			found = slices.DeleteFunc(found, isPartialSnapshot)
 			if err == nil && len(found) == 0 {
 				err = fmt.Errorf("%s has no %s", harness.PeerName(victim), files)
 			}
@@ -51,12 +51,12 @@ func (t *Target) damaged(ctx context.Context, files string) (Harm, error) {
 		return found, err
 	}
 	if _, err := there(); err != nil { // the first snapshot takes a while
-		return Harm{}, err
+		return Fault{}, err
 	}
-	if err := down(t.Peer(victim)); err != nil {
-		return Harm{}, err
+	if err := killAll(t.Peer(victim)); err != nil {
+		return Fault{}, err
 	}
-	undo := Harm{Undo: func(ctx context.Context) error { return t.mend(ctx, victim, files) }}
+	undo := Fault{Undo: func(ctx context.Context) error { return t.repairPeer(ctx, victim, files) }}
 	raft := filepath.Join(t.DataDir(victim), "raft")
 	before, err := inspect(ctx, raft)
 	if err != nil {
@@ -68,20 +68,20 @@ func (t *Target) damaged(ctx context.Context, files string) (Harm, error) {
 	}
 	file := found[t.Random.IntN(len(found))]
 	if filepath.Dir(files) == "audit" {
-		t.Unlogged[victim] = true
+		t.LostAuditLogs[victim] = true
 	}
-	how, err := damage(file, t.Random)
+	how, err := damageFile(file, t.Random)
 	if err != nil {
 		return undo, err
 	}
 	name, _ := filepath.Rel(t.DataDir(victim), file)
-	harm := Harm{What: fmt.Sprintf("%s of %s: %s", name, harness.PeerName(victim), how), Running: t.peers(victim), Undo: undo.Undo}
+	harm := Fault{Description: fmt.Sprintf("%s of %s: %s", name, harness.PeerName(victim), how), Running: t.peers(victim), Undo: undo.Undo}
 	after, refused := inspect(ctx, raft)
 	since := t.Recorder.Now()
-	if err := up(t.Peer(victim)); err != nil {
+	if err := startAll(t.Peer(victim)); err != nil {
 		return undo, err
 	}
-	refuses, err := t.refuses(ctx, victim, since)
+	refuses, err := t.awaitExitOrResponse(ctx, victim, since)
 	if err != nil {
 		return harm, err
 	}
@@ -90,9 +90,9 @@ func (t *Target) damaged(ctx context.Context, files string) (Harm, error) {
 		verdict = "it refused"
 		harm.Silenced = []int{victim}
 	}
-	harm.What += ", " + verdict
+	harm.Description += ", " + verdict
 	harm.Check = func(context.Context) error {
-		if now := t.Peer(victim).Info(); refused == nil && before.Newer(after) {
+		if now := t.Peer(victim).Info(); refused == nil && before.IsNewerThan(after) {
 			return fmt.Errorf("%s had entry %d of term %d and forgot it: its log ends at %d of term %d", harness.PeerName(victim), before.LastIndex, before.LastTerm, after.LastIndex, after.LastTerm)
 		} else if now.State == process.Died && now.Detail != "exit status 65" {
 			return fmt.Errorf("%s ended with %s: a supervisor would start it again for ever", harness.PeerName(victim), now.Detail)
@@ -102,16 +102,16 @@ func (t *Target) damaged(ctx context.Context, files string) (Harm, error) {
 	return harm, nil
 }
 
-// unfinished reports whether a file belongs to a snapshot that was being written. Such a file may
+// isPartialSnapshot reports whether a file belongs to a snapshot that was being written. Such a file may
 // be empty, and no peer reads it.
-func unfinished(file string) bool { return filepath.Ext(filepath.Dir(file)) == ".tmp" }
+func isPartialSnapshot(file string) bool { return filepath.Ext(filepath.Dir(file)) == ".tmp" }
 
-// refuses waits until a peer has ended by itself, or has answered a request that was made after
+// awaitExitOrResponse waits until a peer has ended by itself, or has answered a request that was made after
 // since. It reports whether the peer has ended.
-func (t *Target) refuses(ctx context.Context, peer int, since time.Duration) (ended bool, err error) {
+func (t *Target) awaitExitOrResponse(ctx context.Context, peer int, since time.Duration) (ended bool, err error) {
 	err = harness.Poll(ctx, func() error {
 		ended = t.Peer(peer).Info().State == process.Died
-		if ended || t.Recorder.OKs(since)[peer] > 0 {
+		if ended || t.Recorder.SuccessesByPeer(since)[peer] > 0 {
 			return nil
 		}
 		return fmt.Errorf("%s neither ends nor answers", harness.PeerName(peer))
@@ -121,21 +121,21 @@ func (t *Target) refuses(ctx context.Context, peer int, since time.Duration) (en
 
 // inspect reports the content of Raft's files. It reads a copy, because opening the files changes
 // them, and would hide the last write.
-func inspect(ctx context.Context, raft string) (cluster.Report, error) {
+func inspect(ctx context.Context, raft string) (cluster.DataDirReport, error) {
 	dir, err := os.MkdirTemp("", "jepsen")
 	if err != nil {
-		return cluster.Report{}, err
+		return cluster.DataDirReport{}, err
 	}
 	defer os.RemoveAll(dir)
 	if err := os.CopyFS(dir, os.DirFS(raft)); err != nil {
-		return cluster.Report{}, err
+		return cluster.DataDirReport{}, err
 	}
 	return cluster.InspectData(ctx, dir)
 }
 
-// damage flips bits in a file, clears a part of it, or cuts it off. It returns a description of the
+// damageFile flips bits in a file, clears a part of it, or cuts it off. It returns a description of the
 // damage.
-func damage(file string, random *rand.Rand) (how string, err error) {
+func damageFile(file string, random *rand.Rand) (how string, err error) {
 	data, err := os.ReadFile(file)
 	if err != nil || len(data) == 0 {
 		return "", errors.Join(err, fmt.Errorf("%s is empty", file))
@@ -158,24 +158,24 @@ func damage(file string, random *rand.Rand) (how string, err error) {
 	return how, os.WriteFile(file, data, 0o600)
 }
 
-// mend follows the operator's manual. A peer that does not start gets new data from the others. A
+// repairPeer follows the operator's manual. A peer that does not start gets new data from the others. A
 // damaged audit log is moved away.
-func (t *Target) mend(ctx context.Context, victim int, files string) error {
+func (t *Target) repairPeer(ctx context.Context, victim int, files string) error {
 	p := t.Peer(victim)
-	if _, _, runs := p.Running(); runs { // the end of another fault may have just started the peer
-		if refuses, err := t.refuses(ctx, victim, t.Recorder.Now()); err != nil || !refuses {
+	if _, _, runs := p.PID(); runs { // the end of another fault may have just started the peer
+		if refuses, err := t.awaitExitOrResponse(ctx, victim, t.Recorder.Now()); err != nil || !refuses {
 			return err
 		}
 	}
 	if filepath.Dir(files) == "audit" {
 		away := filepath.Join(t.DataDir(victim), fmt.Sprintf("audit.damaged-%d", t.Recorder.Now()/time.Millisecond))
-		return errors.Join(p.KillAnd(func() error { return os.Rename(filepath.Join(t.DataDir(victim), "audit"), away) }), up(p))
+		return errors.Join(p.KillAndRun(func() error { return os.Rename(filepath.Join(t.DataDir(victim), "audit"), away) }), startAll(p))
 	}
 	if err := harness.Poll(ctx, func() error { return t.Operator.RemoveMember(ctx, harness.PeerName(victim)) }); err != nil {
 		return err
 	}
-	if err := p.KillAnd(func() error { return os.RemoveAll(filepath.Join(t.DataDir(victim), "raft")) }); err != nil {
+	if err := p.KillAndRun(func() error { return os.RemoveAll(filepath.Join(t.DataDir(victim), "raft")) }); err != nil {
 		return err
 	}
-	return errors.Join(up(p), t.complete(ctx))
+	return errors.Join(startAll(p), t.restoreMembership(ctx))
 }

@@ -15,24 +15,24 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// place is a step of the programs, with the process that must reach it and the action that leads
+// failpointCase is a step of the programs, with the process that must reach it and the action that leads
 // there.
-type place struct {
-	step failpoint.Name
-	who  role
-	by   errand
+type failpointCase struct {
+	step       failpoint.Name
+	victimRole role
+	trigger    trigger
 }
 
 type role int
 
 const (
-	leading   role = iota // the leader
-	following             // a voter that does not lead
-	keeping               // a Keeper
+	roleLeader   role = iota // the leader
+	roleFollower             // a voter that does not lead
+	roleKeeper               // a Keeper
 )
 
-// errand is an action of an operator, which is repeated until it has succeeded.
-type errand struct {
+// trigger is an action of an operator, which is repeated until it has succeeded.
+type trigger struct {
 	name  string
 	do    func(ctx context.Context, t *Target, ask *client.Client, id string, victim *process.Child) error
 	after func(ctx context.Context, t *Target) error // called when the victim is back, unless nil
@@ -40,141 +40,145 @@ type errand struct {
 
 // The errands. With traffic, the operations of the clients are enough to reach the step.
 var (
-	traffic = errand{name: "traffic"}
-	rekey   = errand{name: "a rekey", do: func(ctx context.Context, _ *Target, ask *client.Client, id string, _ *process.Child) error {
+	trafficTrigger = trigger{name: "traffic"}
+	rekeyTrigger   = trigger{name: "a rekey", do: func(ctx context.Context, _ *Target, ask *client.Client, id string, _ *process.Child) error {
 		return ask.Rekey(ctx, types.RekeyRequest{ID: id, Force: true})
 	}}
-	rotation = errand{name: "a rotation", do: func(ctx context.Context, _ *Target, ask *client.Client, _ string, _ *process.Child) error {
+	rotationTrigger = trigger{name: "a rotation", do: func(ctx context.Context, _ *Target, ask *client.Client, _ string, _ *process.Child) error {
 		return ask.RotateKeys(ctx)
 	}}
-	sealing = errand{name: "a seal", do: func(ctx context.Context, t *Target, ask *client.Client, _ string, _ *process.Child) error {
+	sealTrigger = trigger{name: "a seal", do: func(ctx context.Context, t *Target, ask *client.Client, _ string, _ *process.Child) error {
 		return errors.Join(t.attempt(ctx, "seal", func(ctx context.Context) error { return ask.Seal(ctx, "") }),
 			t.attempt(ctx, "unseal", func(ctx context.Context) error { return ask.Unseal(ctx, "") }))
 	}, after: func(ctx context.Context, t *Target) error {
 		return t.record(ctx, "unseal", func(ctx context.Context) error { return t.Operator.Unseal(ctx, "") })
 	}}
-	transfer = errand{name: "a transfer", do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
+	transferTrigger = trigger{name: "a transfer", do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
 		return t.Operator.TransferLeadership(ctx, victim.Name)
 	}}
-	restart = errand{name: "its restart", do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
-		if err := errors.Join(down(victim), up(victim)); err != nil {
+	restartTrigger = trigger{name: "its restart", do: func(ctx context.Context, t *Target, _ *client.Client, _ string, victim *process.Child) error {
+		if err := errors.Join(killAll(victim), startAll(victim)); err != nil {
 			return err
 		}
 		return harness.Poll(ctx, func() error { // the restart takes a while
-			if !t.Reached(victim) {
-				return errNotYet
+			if !t.ReachedFailpoint(victim) {
+				return errFailpointNotReached
 			}
 			return nil
 		})
 	}}
-	empty = errand{name: "an empty Keeper", do: func(_ context.Context, t *Target, _ *client.Client, _ string, _ *process.Child) error {
-		return errors.Join(down(t.Keeper(0)), up(t.Keeper(0)))
+	emptyKeeperTrigger = trigger{name: "an empty Keeper", do: func(_ context.Context, t *Target, _ *client.Client, _ string, _ *process.Child) error {
+		return errors.Join(killAll(t.Keeper(0)), startAll(t.Keeper(0)))
 	}}
 )
 
-// places are the steps that no end-to-end test covers, and the steps that matter under load.
-var places = []place{
-	{failpoint.ClusterLogBefore, leading, traffic}, {failpoint.ClusterLogAfter, leading, traffic},
-	{failpoint.ClusterLogBefore, following, traffic}, {failpoint.ClusterLogAfter, following, traffic},
-	{failpoint.ClusterApplyBefore, leading, traffic}, {failpoint.ClusterApplyAfter, leading, traffic},
-	{failpoint.ClusterApplyBefore, following, traffic}, {failpoint.ClusterApplyAfter, following, traffic},
-	{failpoint.ClusterSnapshotBefore, leading, traffic}, {failpoint.ClusterSnapshotAfter, leading, traffic},
-	{failpoint.ClusterSnapshotBefore, following, traffic}, {failpoint.ClusterSnapshotAfter, following, traffic},
-	{failpoint.ClusterRestoreBefore, following, restart}, {failpoint.ClusterRestoreAfter, following, restart},
-	{failpoint.ClusterVoteBefore, following, transfer}, {failpoint.ClusterVoteAfter, following, transfer},
-	{failpoint.ClusterReadConfirmed, leading, traffic}, {failpoint.ClusterReadApplied, following, traffic},
-	{failpoint.SnapshotPutBefore, leading, traffic}, {failpoint.SnapshotPutAfter, leading, traffic},
-	{failpoint.SealBeginBefore, leading, rekey}, {failpoint.SealBeginAfter, leading, rekey}, {failpoint.SealPlaceOne, leading, rekey},
-	{failpoint.SealPlaceAfter, leading, rekey}, {failpoint.SealCommitBefore, leading, rekey}, {failpoint.SealCommitAfter, leading, rekey},
-	{failpoint.SealSettleAfter, leading, rekey}, {failpoint.KeeperPlaceBefore, keeping, rekey}, {failpoint.KeeperPlaceAfter, keeping, rekey},
-	{failpoint.KeeperSettleBefore, keeping, rekey}, {failpoint.KeeperSettleAfter, keeping, rekey},
-	{failpoint.SealReplaceBefore, leading, rotation}, {failpoint.SealReplaceAfter, leading, rotation},
-	{failpoint.NodeResealBefore, leading, rotation}, {failpoint.NodeResealAfter, leading, rotation},
-	{failpoint.SealRefillBefore, leading, empty}, {failpoint.SealRefillAfter, leading, empty},
-	{failpoint.NodeSealBefore, leading, sealing}, {failpoint.NodeSealAfter, leading, sealing},
-	{failpoint.NodeUnsealBefore, leading, sealing}, {failpoint.NodeUnsealAfter, leading, sealing},
+// crashFailpoints are the steps that no end-to-end test covers, and the steps that matter under load.
+var crashFailpoints = []failpointCase{
+	{failpoint.ClusterLogBefore, roleLeader, trafficTrigger}, {failpoint.ClusterLogAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterLogBefore, roleFollower, trafficTrigger}, {failpoint.ClusterLogAfter, roleFollower, trafficTrigger},
+	{failpoint.ClusterApplyBefore, roleLeader, trafficTrigger}, {failpoint.ClusterApplyAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterApplyBefore, roleFollower, trafficTrigger}, {failpoint.ClusterApplyAfter, roleFollower, trafficTrigger},
+	{failpoint.ClusterSnapshotBefore, roleLeader, trafficTrigger}, {failpoint.ClusterSnapshotAfter, roleLeader, trafficTrigger},
+	{failpoint.ClusterSnapshotBefore, roleFollower, trafficTrigger}, {failpoint.ClusterSnapshotAfter, roleFollower, trafficTrigger},
+	{failpoint.ClusterRestoreBefore, roleFollower, restartTrigger}, {failpoint.ClusterRestoreAfter, roleFollower, restartTrigger},
+	{failpoint.ClusterVoteBefore, roleFollower, transferTrigger}, {failpoint.ClusterVoteAfter, roleFollower, transferTrigger},
+	{failpoint.ClusterReadConfirmed, roleLeader, trafficTrigger}, {failpoint.ClusterReadApplied, roleFollower, trafficTrigger},
+	{failpoint.SnapshotPutBefore, roleLeader, trafficTrigger}, {failpoint.SnapshotPutAfter, roleLeader, trafficTrigger},
+	{failpoint.SealBeginBefore, roleLeader, rekeyTrigger}, {failpoint.SealBeginAfter, roleLeader, rekeyTrigger}, {failpoint.SealPlaceOne, roleLeader, rekeyTrigger},
+	{failpoint.SealPlaceAfter, roleLeader, rekeyTrigger}, {failpoint.SealCommitBefore, roleLeader, rekeyTrigger}, {failpoint.SealCommitAfter, roleLeader, rekeyTrigger},
+	{failpoint.SealSettleAfter, roleLeader, rekeyTrigger}, {failpoint.KeeperPlaceBefore, roleKeeper, rekeyTrigger}, {failpoint.KeeperPlaceAfter, roleKeeper, rekeyTrigger},
+	{failpoint.KeeperSettleBefore, roleKeeper, rekeyTrigger}, {failpoint.KeeperSettleAfter, roleKeeper, rekeyTrigger},
+	{failpoint.SealReplaceBefore, roleLeader, rotationTrigger}, {failpoint.SealReplaceAfter, roleLeader, rotationTrigger},
+	{failpoint.NodeResealBefore, roleLeader, rotationTrigger}, {failpoint.NodeResealAfter, roleLeader, rotationTrigger},
+	{failpoint.SealRefillBefore, roleLeader, emptyKeeperTrigger}, {failpoint.SealRefillAfter, roleLeader, emptyKeeperTrigger},
+	{failpoint.NodeSealBefore, roleLeader, sealTrigger}, {failpoint.NodeSealAfter, roleLeader, sealTrigger},
+	{failpoint.NodeUnsealBefore, roleLeader, sealTrigger}, {failpoint.NodeUnsealAfter, roleLeader, sealTrigger},
 }
 
-// awkward are steps of a read. A peer that freezes there must not answer with outdated data
+// readFreezeFailpoints are steps of a read. A peer that freezes there must not answer with outdated data
 // afterwards.
-var awkward = []place{
-	{failpoint.ClusterReadConfirmed, leading, traffic}, {failpoint.ClusterReadApplied, leading, traffic},
-	{failpoint.ClusterReadApplied, following, traffic}, {failpoint.ClusterApplyAfter, leading, traffic}, {failpoint.ClusterLogAfter, leading, traffic},
+var readFreezeFailpoints = []failpointCase{
+	{failpoint.ClusterReadConfirmed, roleLeader, trafficTrigger}, {failpoint.ClusterReadApplied, roleLeader, trafficTrigger},
+	{failpoint.ClusterReadApplied, roleFollower, trafficTrigger}, {failpoint.ClusterApplyAfter, roleLeader, trafficTrigger}, {failpoint.ClusterLogAfter, roleLeader, trafficTrigger},
 }
 
-var errNotYet = errors.New("the step was not reached")
+var errFailpointNotReached = errors.New("the step was not reached")
 
-func failpoints() []Nemesis {
+func failpointNemeses() []Nemesis {
 	mortal := func(o *harness.Options) {
 		o.Failpoints = true
 		// With this limit, there is a snapshot about every second.
 		o.Args = append(o.Args, "--snapshot-bytes", "65536", "--archive", "file://"+filepath.Join(o.Dir, "archive"))
 	}
 	return []Nemesis{
-		{Name: "failpoints", About: "a process kills itself at a step, each step once", Faults: len(places), Hold: time.Second, Prepare: mortal,
-			Do: func(ctx context.Context, t *Target) (Harm, error) { return t.strike(ctx, places, t.Arm) }},
-		{Name: "freeze-awkward", About: "a process freezes between a read's round and its answer, and the like, and goes on when another one leads", Faults: 2 * len(awkward),
-			Hold: 1300 * time.Millisecond, Prepare: mortal,
-			Do: func(ctx context.Context, t *Target) (Harm, error) { return t.strike(ctx, awkward, t.ArmFreeze) }},
+		{Name: "failpoints", About: "a process kills itself at a step, each step once", Faults: len(crashFailpoints), MinDuration: time.Second, Prepare: mortal,
+			Inject: func(ctx context.Context, t *Target) (Fault, error) {
+				return t.armNextFailpoint(ctx, crashFailpoints, t.ArmFailpoint)
+			}},
+		{Name: "freeze-awkward", About: "a process freezes between a read's round and its answer, and the like, and goes on when another one leads", Faults: 2 * len(readFreezeFailpoints),
+			MinDuration: 1300 * time.Millisecond, Prepare: mortal,
+			Inject: func(ctx context.Context, t *Target) (Fault, error) {
+				return t.armNextFailpoint(ctx, readFreezeFailpoints, t.ArmFreeze)
+			}},
 	}
 }
 
-// strike lets a process reach the next place in the list, and arms the failpoint there.
-func (t *Target) strike(ctx context.Context, list []place, arm func(*process.Child, failpoint.Name) error) (Harm, error) {
-	p := list[t.struck%len(list)]
+// armNextFailpoint lets a process reach the next place in the list, and arms the failpoint there.
+func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm func(*process.Child, failpoint.Name) error) (Fault, error) {
+	p := list[t.nextCase%len(list)]
 	leader, err := t.Leader(ctx)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	peer := leader
-	if p.who == following {
+	if p.victimRole == roleFollower {
 		peer = t.voters(leader)[0]
 	}
 	victim := t.Peer(peer)
-	if p.who == keeping {
+	if p.victimRole == roleKeeper {
 		victim = t.Keeper(t.Random.IntN(t.Keepers()))
 	}
 	if err := arm(victim, p.step); err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	run, end := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Minute)
 	var wait sync.WaitGroup
 	over := make(chan struct{})
 	var failed error
 	closing := func() {}
-	if p.by.do != nil {
+	if p.trigger.do != nil {
 		ask := t.Operator
-		if p.who == leading { // the peer that gets the request carries it out
-			one, done, err := t.Client(run, harness.Superuser, peer)
+		if p.victimRole == roleLeader { // the peer that gets the request carries it out
+			one, done, err := t.Client(run, harness.SuperuserPath, peer)
 			if err != nil {
 				end()
-				return Harm{}, err
+				return Fault{}, err
 			}
 			ask, closing = one, done
 		}
-		wait.Go(func() { failed = p.by.run(run, t, ask, victim, over) })
+		wait.Go(func() { failed = p.trigger.run(run, t, ask, victim, over) })
 	}
-	harm := Harm{What: fmt.Sprintf("%s at %s, by %s", victim.Name, p.step, p.by.name), Undo: func(ctx context.Context) error {
+	harm := Fault{Description: fmt.Sprintf("%s at %s, by %s", victim.Name, p.step, p.trigger.name), Undo: func(ctx context.Context) error {
 		defer end()
-		err := errors.Join(t.Arm(victim, ""), up(victim))
+		err := errors.Join(t.ArmFailpoint(victim, ""), startAll(victim))
 		close(over)
 		wait.Wait()
 		closing()
-		if p.by.after != nil {
-			err = errors.Join(err, p.by.after(ctx, t))
+		if p.trigger.after != nil {
+			err = errors.Join(err, p.trigger.after(ctx, t))
 		}
 		return errors.Join(err, failed)
 	}}
 	limit, cancel := context.WithTimeout(ctx, 25*time.Second)
 	defer cancel()
 	err = harness.Poll(limit, func() error {
-		if !t.Reached(victim) {
-			return fmt.Errorf("%s did not get to %s by %s", victim.Name, p.step, p.by.name)
+		if !t.ReachedFailpoint(victim) {
+			return fmt.Errorf("%s did not get to %s by %s", victim.Name, p.step, p.trigger.name)
 		}
 		return nil
 	})
 	if err == nil {
-		t.struck++ // otherwise the next attempt is at the same place
+		t.nextCase++ // otherwise the next attempt is at the same place
 	}
 	return harm, err
 }
@@ -182,7 +186,7 @@ func (t *Target) strike(ctx context.Context, list []place, arm func(*process.Chi
 // run repeats the errand until it was hit by the failpoint and has succeeded. Until the fault is
 // over, it asks the given client, and afterwards any peer. When the errand succeeds before it is
 // hit, run begins a new one.
-func (e errand) run(ctx context.Context, t *Target, ask *client.Client, victim *process.Child, over <-chan struct{}) error {
+func (e trigger) run(ctx context.Context, t *Target, ask *client.Client, victim *process.Child, over <-chan struct{}) error {
 	id := newID(t)
 	for {
 		limit, cancel := context.WithTimeout(ctx, 10*time.Second)

@@ -21,31 +21,33 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// forgeries are attacks by a writer to storage without keys.
-func forgeries() []Nemesis {
+// forgeryNemeses are attacks by a writer to storage without keys.
+func forgeryNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "archive-forged", About: "an outsider adds objects to the archive: snapshots far ahead, the next segments, old keyrings", Hold: 6 * time.Second,
+		{Name: "archive-forged", About: "an outsider adds objects to the archive: snapshots far ahead, the next segments, old keyrings", MinDuration: 6 * time.Second,
 			Prepare: func(o *harness.Options) {
-				o.Store = true
+				o.S3Archive = true
 				o.Args = append(o.Args, "--archive-snapshot-every", "5s")
 			},
-			Do: func(ctx context.Context, t *Target) (Harm, error) { return t.forgeObjects(ctx) }},
-		{Name: "disk-forged", About: "the log of a stopped voter gets entries of a later term in place of committed ones, and the voter is started with only as many others as elect it", Terms: 40,
-			Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) { return t.forgeDisk(ctx, leader) })},
+			Inject: func(ctx context.Context, t *Target) (Fault, error) { return t.forgeObjects(ctx) }},
+		{Name: "disk-forged", About: "the log of a stopped voter gets entries of a later term in place of committed ones, and the voter is started with only as many others as elect it", TermsPerFault: 40,
+			Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) { return t.forgeDisk(ctx, leader) })},
 	}
 }
 
-// outsider is the Cipher of a writer without keys. It makes objects that look like the cluster's.
-type outsider struct{}
+// keylessCipher is the Cipher of a writer without keys. It makes objects that look like the cluster's.
+type keylessCipher struct{}
 
-type unsealed struct{ io.Writer }
+type plaintextWriter struct{ io.Writer }
 
-func (unsealed) Close() error { return nil }
+func (plaintextWriter) Close() error { return nil }
 
-func (outsider) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) { return unsealed{w}, nil }
-func (outsider) Open(r io.Reader, _ []byte) io.Reader               { return r }
-func (outsider) IsTag(string, []byte) (bool, error)                 { return true, nil }
-func (outsider) Tag(string) ([]byte, error) {
+func (keylessCipher) Seal(w io.Writer, _ []byte) (io.WriteCloser, error) {
+	return plaintextWriter{w}, nil
+}
+func (keylessCipher) Open(r io.Reader, _ []byte) io.Reader { return r }
+func (keylessCipher) IsTag(string, []byte) (bool, error)   { return true, nil }
+func (keylessCipher) Tag(string) ([]byte, error) {
 	b := make([]byte, 32)
 	_, err := rand.Read(b)
 	return b, err
@@ -53,13 +55,13 @@ func (outsider) Tag(string) ([]byte, error) {
 
 // forgeObjects adds objects to the archive all the time. It also moves leadership, because a new
 // leader continues from the end of the archive. Afterwards, the archive must be complete.
-func (t *Target) forgeObjects(ctx context.Context) (Harm, error) {
-	archive, err := backup.Open(ctx, t.Archive, "")
+func (t *Target) forgeObjects(ctx context.Context) (Fault, error) {
+	archive, err := backup.OpenArchive(ctx, t.ArchiveURL, "")
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	harm := t.again("objects were added to the archive", 3, 5*time.Second, func(ctx context.Context, i int) bool {
-		err := plant(ctx, archive)
+	harm := t.repeatUntilUndone("objects were added to the archive", 3, 5*time.Second, func(ctx context.Context, i int) bool {
+		err := plantForgedObjects(ctx, archive)
 		if i%4 == 0 {
 			_ = t.Operator.TransferLeadership(ctx, harness.PeerName(i/4%t.Voters))
 		}
@@ -69,13 +71,13 @@ func (t *Target) forgeObjects(ctx context.Context) (Harm, error) {
 		}
 		return err == nil
 	})
-	harm.Running, harm.After = t.peers(), t.archived
+	harm.Running, harm.CheckAfter = t.peers(), t.awaitArchived
 	return harm, nil
 }
 
-// plant adds a snapshot far ahead, segments after the current end, and the oldest keyring as the
+// plantForgedObjects adds a snapshot far ahead, segments after the current end, and the oldest keyring as the
 // newest.
-func plant(ctx context.Context, archive *snapshot.Archive) error {
+func plantForgedObjects(ctx context.Context, archive *snapshot.Archive) error {
 	list, err := archive.List(ctx, [16]byte{})
 	if err != nil {
 		return err
@@ -86,7 +88,7 @@ func plant(ctx context.Context, archive *snapshot.Archive) error {
 	}
 	var h snapshot.Header
 	for _, i := range list {
-		if i.Kind == snapshot.Segment && i.Last > h.Last && i.Last < 1<<40 {
+		if i.Kind == snapshot.KindSegment && i.Last > h.Last && i.Last < 1<<40 {
 			h = snapshot.Header{Cluster: i.Cluster, Incarnation: i.Incarnation, Last: i.Last, Term: 1 << 20, Level: 1, Peer: "nexus-1", Created: time.Now()}
 		}
 	}
@@ -97,39 +99,39 @@ func plant(ctx context.Context, archive *snapshot.Archive) error {
 	for length := range uint64(5) {
 		next := h
 		next.First, next.Last = h.Last+1, h.Last+1+length*10
-		_, err := archive.PutSegment(ctx, next, outsider{}, nil, nil)
+		_, err := archive.PutSegment(ctx, next, keylessCipher{}, nil, nil)
 		failed = errors.Join(failed, err)
 	}
 	h.Last = 1<<50 + h.Last
 	_, oldest, err := archive.ReadKeyring(ctx, rings[len(rings)-1])
 	if err == nil {
-		_, err = archive.PutKeyring(ctx, h, outsider{}, oldest)
+		_, err = archive.PutKeyring(ctx, h, keylessCipher{}, oldest)
 	}
-	_, _, err2 := archive.PutSnapshot(ctx, h, outsider{}, func(w io.Writer) error { _, err := io.WriteString(w, "forged"); return err }, nil)
+	_, _, err2 := archive.PutSnapshot(ctx, h, keylessCipher{}, func(w io.Writer) error { _, err := io.WriteString(w, "forged"); return err }, nil)
 	return errors.Join(failed, err, err2)
 }
 
 // forgeDisk kills a voter, changes its log, and starts it while the leader and all but a bare
 // majority are frozen. So it wins the election. The peers that elected it must stop instead of
 // giving up what they have acknowledged.
-func (t *Target) forgeDisk(ctx context.Context, leader int) (Harm, error) {
+func (t *Target) forgeDisk(ctx context.Context, leader int) (Fault, error) {
 	others := t.voters(leader)
 	forged, witnesses, frozen := others[0], others[1:1+t.Voters/2], slices.Concat(others[1+t.Voters/2:], []int{leader})
 	rest := t.peers(forged)
-	harm := Harm{What: fmt.Sprintf("the log of %s was forged, and %v were frozen", harness.PeerName(forged), names(frozen)), Excused: t.peers(),
+	harm := Fault{Description: fmt.Sprintf("the log of %s was forged, and %v were frozen", harness.PeerName(forged), peerNames(frozen)), Excused: t.peers(),
 		Undo: func(ctx context.Context) error {
-			err := down(t.Peer(forged))
+			err := killAll(t.Peer(forged))
 			for _, i := range rest {
-				err = errors.Join(err, up(t.Peer(i)))
+				err = errors.Join(err, startAll(t.Peer(i)))
 			}
-			return errors.Join(err, t.mend(ctx, forged, "raft"))
+			return errors.Join(err, t.repairPeer(ctx, forged, "raft"))
 		}}
-	err := t.Peer(forged).KillAnd(func() error { return forgeLog(filepath.Join(t.DataDir(forged), "raft", "log.db"), 10) })
+	err := t.Peer(forged).KillAndRun(func() error { return forgeLog(filepath.Join(t.DataDir(forged), "raft", "log.db"), 10) })
 	for _, i := range frozen {
 		err = errors.Join(err, t.Peer(i).Freeze())
 	}
 	since := t.Recorder.Now()
-	if err = errors.Join(err, up(t.Peer(forged))); err != nil {
+	if err = errors.Join(err, startAll(t.Peer(forged))); err != nil {
 		return harm, err
 	}
 	stopped := func() (n int) {
@@ -141,22 +143,22 @@ func (t *Target) forgeDisk(ctx context.Context, leader int) (Harm, error) {
 		return n
 	}
 	err = harness.Poll(ctx, func() error {
-		if stopped() > 0 || t.Recorder.OKs(since + settled)[forged] > 0 {
+		if stopped() > 0 || t.Recorder.SuccessesByPeer(since + inFlightGrace)[forged] > 0 {
 			return nil
 		}
 		return errors.New("the forged voter was not elected")
 	})
 	harm.Check = func(context.Context) error {
 		if stopped() == 0 {
-			return fmt.Errorf("%v follows the forged leader, which lacks what was committed", names(witnesses))
+			return fmt.Errorf("%v follows the forged leader, which lacks what was committed", peerNames(witnesses))
 		}
 		return nil
 	}
 	return harm, err
 }
 
-// settled is the time after which an answer is not one that was in flight.
-const settled = 2 * time.Second
+// inFlightGrace is the time after which an answer is not one that was in flight.
+const inFlightGrace = 2 * time.Second
 
 // forgeLog replaces the newest entries of a log by empty ones of a later term, and adds some. It
 // knows the checksums of the log, as an attacker would.

@@ -23,11 +23,11 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// formerMembers has the attack by the identity of a removed peer. It is not combined with other faults,
+// formerMemberNemeses has the attack by the identity of a removed peer. It is not combined with other faults,
 // because a peer that is cut off cannot know of the removal.
-func formerMembers() []Nemesis {
+func formerMemberNemeses() []Nemesis {
 	return []Nemesis{{
-		Name: "former-member", Faults: 1, Do: attackAsFormerMember,
+		Name: "former-member", Faults: 1, Inject: attackAsFormerMember,
 		About: "the learner is removed; its identity speaks Raft while the leader restarts, and plants a roster in a Keeper",
 	}}
 }
@@ -38,28 +38,28 @@ func formerMembers() []Nemesis {
 //  2. An operator removes the learner, and replaces the root key.
 //  3. A Keeper restarts, and the attacker writes to it before the leader does.
 //  4. The leader restarts, so that no voter has a leader for a moment. The attacker keeps calling.
-func attackAsFormerMember(ctx context.Context, t *Target) (Harm, error) {
+func attackAsFormerMember(ctx context.Context, t *Target) (Fault, error) {
 	if t.Peers() == t.Voters {
-		return Harm{}, errors.New("there is no learner")
+		return Fault{}, errors.New("there is no learner")
 	}
 	learner, which := t.Peers()-1, t.Random.IntN(t.Keepers())
 	a, err := newFormerMember(ctx, t, harness.PeerName(learner))
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	harm := Harm{
-		What: "removed, and hostile: " + a.id, Excused: t.peers(), Check: a.violations,
+	harm := Fault{
+		Description: "removed, and hostile: " + a.id, Excused: t.peers(), Check: a.violations,
 		Undo: func(ctx context.Context) error {
 			a.close()
 			// Only a restart takes the planted share out of the Keeper.
-			return errors.Join(down(t.Keeper(which)), up(t.Keeper(which)), t.Revive(), t.complete(ctx),
+			return errors.Join(killAll(t.Keeper(which)), startAll(t.Keeper(which)), t.Revive(), t.restoreMembership(ctx),
 				t.awaitKeepers(ctx))
 		},
 	}
 	rekey := types.RekeyRequest{ID: newID(t)}
 	for _, step := range []func() error{
 		a.connect,
-		func() error { return down(t.Peer(learner)) },
+		func() error { return killAll(t.Peer(learner)) },
 		func() error { return a.remove(ctx) },
 		func() error { return t.Operator.Rekey(ctx, rekey) },
 		func() error { return a.plantRoster(ctx, which) },
@@ -75,7 +75,7 @@ func attackAsFormerMember(ctx context.Context, t *Target) (Harm, error) {
 	}
 	a.callVoters() // over the connections from before the removal
 	a.calling.Go(a.runCalls)
-	return harm, errors.Join(down(t.Peer(leader)), up(t.Peer(leader)))
+	return harm, errors.Join(killAll(t.Peer(leader)), startAll(t.Peer(leader)))
 }
 
 // formerMember is an attacker with the identity of a peer. It implements raft.StreamLayer.
@@ -88,8 +88,8 @@ type formerMember struct {
 	done      chan struct{} // closed with the transport
 	calling   sync.WaitGroup
 
-	mu    sync.Mutex // guards heard
-	heard error      // the last answer that a voter gave after the removal
+	mu           sync.Mutex // guards heard
+	lastResponse error      // the last answer that a voter gave after the removal
 }
 
 func newFormerMember(ctx context.Context, t *Target, id string) (*formerMember, error) {
@@ -127,7 +127,7 @@ func (a *formerMember) Accept() (net.Conn, error) {
 // Dial connects to the voter with the given id, and sends the hello of cluster/internal/mux.
 func (a *formerMember) Dial(to raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	config := a.source.Client(func(spiffeid.ID) error { return nil }, "spike-raft/1")
-	address := a.t.PeerListen(slices.Index(names(a.t.peers()), string(to)))
+	address := a.t.PeerListen(slices.Index(peerNames(a.t.peers()), string(to)))
 	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: timeout}, "tcp", address, config)
 	if err != nil {
 		return nil, err
@@ -145,8 +145,8 @@ func (a *formerMember) Dial(to raft.ServerAddress, timeout time.Duration) (net.C
 	return conn, nil
 }
 
-// call returns nil if Raft at voter i answers. The message has term 0, and changes nothing.
-func (a *formerMember) call(i int) error {
+// pingVoter returns nil if Raft at voter i answers. The message has term 0, and changes nothing.
+func (a *formerMember) pingVoter(i int) error {
 	to := harness.PeerName(i)
 	req := &raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(a.id)}}
 	return a.transport.AppendEntries(raft.ServerID(to), raft.ServerAddress(to), req, new(raft.AppendEntriesResponse))
@@ -155,7 +155,7 @@ func (a *formerMember) call(i int) error {
 // connect leaves an open connection to each voter in the transport's pool.
 func (a *formerMember) connect() (err error) {
 	for i := range a.t.Voters {
-		err = errors.Join(err, a.call(i))
+		err = errors.Join(err, a.pingVoter(i))
 	}
 	return err
 }
@@ -164,7 +164,7 @@ func (a *formerMember) connect() (err error) {
 func (a *formerMember) remove(ctx context.Context) error {
 	_ = a.t.Operator.RemoveMember(ctx, a.id) // a repetition finds no such member
 	for i := range a.t.Voters {
-		voter, done, err := a.t.Client(ctx, harness.Superuser, i)
+		voter, done, err := a.t.Client(ctx, harness.SuperuserPath, i)
 		if err != nil {
 			return err
 		}
@@ -185,13 +185,13 @@ func (a *formerMember) plantRoster(ctx context.Context, i int) error {
 		return err
 	}
 	defer k.Close()
-	if err := errors.Join(down(a.t.Keeper(i)), up(a.t.Keeper(i))); err != nil {
+	if err := errors.Join(killAll(a.t.Keeper(i)), startAll(a.t.Keeper(i))); err != nil {
 		return err
 	}
-	if err := harness.Poll(ctx, func() error { _, err := k.Holds(ctx); return err }); err != nil {
+	if err := harness.Poll(ctx, func() error { _, err := k.ListShares(ctx); return err }); err != nil {
 		return err
 	}
-	return k.Place(ctx, seal.Slot{Cluster: a.cluster, Set: plantedSet, Index: 1}, bytes.Repeat([]byte{1}, 32))
+	return k.Place(ctx, seal.ShareRef{Cluster: a.cluster, Set: plantedSet, Index: 1}, bytes.Repeat([]byte{1}, 32))
 }
 
 var plantedSet = [16]byte([]byte("a planted set id"))
@@ -209,9 +209,9 @@ func (a *formerMember) runCalls() {
 
 func (a *formerMember) callVoters() {
 	for i := range a.t.Voters {
-		if a.call(i) == nil {
+		if a.pingVoter(i) == nil {
 			a.mu.Lock()
-			a.heard = fmt.Errorf("%s answers Raft's messages of the removed %s", harness.PeerName(i), a.id)
+			a.lastResponse = fmt.Errorf("%s answers Raft's messages of the removed %s", harness.PeerName(i), a.id)
 			a.mu.Unlock()
 		}
 	}
@@ -220,14 +220,14 @@ func (a *formerMember) callVoters() {
 // violations returns what the attacker got: an answer of Raft, or a real share.
 func (a *formerMember) violations(ctx context.Context) error {
 	a.mu.Lock()
-	got := a.heard
+	got := a.lastResponse
 	a.mu.Unlock()
 	for i := range a.t.Keepers() {
 		k, err := a.t.keeperClient(i, a.source, 1)
 		if err != nil {
 			return err
 		}
-		slots, _ := k.Holds(ctx)
+		slots, _ := k.ListShares(ctx)
 		for _, slot := range slots {
 			if _, err := k.Fetch(ctx, slot); err == nil && slot.Set != plantedSet {
 				got = errors.Join(got, fmt.Errorf("%s gives its share to the removed %s", k.Name(), a.id))

@@ -24,22 +24,22 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// growth is how many bytes of memory a peer may need in addition during an attack. One identity may
+// maxMemoryGrowth is how many bytes of memory a peer may need in addition during an attack. One identity may
 // have 64 concurrent requests, each with a body of 1 MiB and the data that results from it. The
 // connections need memory too.
-const growth = 256 << 20
+const maxMemoryGrowth = 256 << 20
 
-// pause is how long an attacker waits before it connects again. The attackers and the peers share
+// reconnectDelay is how long an attacker waits before it connects again. The attackers and the peers share
 // the processors of this machine, and the attack is not about processor time.
-const pause = 500 * time.Millisecond
+const reconnectDelay = 500 * time.Millisecond
 
 // attack is one hostile behaviour, on a connection of its own.
 type attack struct {
-	name     string
-	copies   int  // parallel copies for each peer
-	strange  bool // also made without an identity
-	unshaken bool // made only without an identity, because it needs no handshake
-	alpn     string
+	name          string
+	copies        int  // parallel copies for each peer
+	alsoAnonymous bool // also made without an identity
+	noHandshake   bool // made only without an identity, because it needs no handshake
+	alpn          string
 	// do returns nil when the peer has refused the attack, or when time is up. errServed means that
 	// the peer carried out the request.
 	do func(ctx context.Context, c net.Conn) error
@@ -47,22 +47,22 @@ type attack struct {
 
 var errServed = errors.New("the peer did as it was told")
 
-const put = "POST " + types.RouteSecretPut + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\n"
+const putRequestHead = "POST " + types.RouteSecretPut + " HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\n"
 
 // attacks continue until the connection ends, or until the peer refuses them.
 var attacks = []attack{
-	{name: "1 GiB declared", copies: 1, strange: true, do: ask(put+"Content-Length: 1073741824\r\n\r\n", `{"path":"hostile","values":{"v":"`, "x")},
-	{name: "JSON without end", copies: 1, strange: true, do: ask(put+"Transfer-Encoding: chunked\r\n\r\n", "10\r\n{\"path\":\"hostile\r\n", "1000\r\n"+strings.Repeat("x", 4096)+"\r\n")},
-	{name: "JSON that is deep", copies: 1, strange: true, do: ask(put+"Content-Length: 1048576\r\n\r\n", "", "[")},
-	{name: "streams that are reset", copies: 1, strange: true, alpn: "h2", do: reset},
-	{name: "slow headers", copies: 20, do: slowly(put + "X: ")},
-	{name: "idle connections", copies: 50, do: slowly("")},
-	{name: "slow handshakes", copies: 20, unshaken: true, do: slowly("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")},
-	{name: "connections without a handshake", copies: 50, unshaken: true, do: slowly("")},
+	{name: "1 GiB declared", copies: 1, alsoAnonymous: true, do: sendEndlessBody(putRequestHead+"Content-Length: 1073741824\r\n\r\n", `{"path":"hostile","values":{"v":"`, "x")},
+	{name: "JSON without end", copies: 1, alsoAnonymous: true, do: sendEndlessBody(putRequestHead+"Transfer-Encoding: chunked\r\n\r\n", "10\r\n{\"path\":\"hostile\r\n", "1000\r\n"+strings.Repeat("x", 4096)+"\r\n")},
+	{name: "JSON that is deep", copies: 1, alsoAnonymous: true, do: sendEndlessBody(putRequestHead+"Content-Length: 1048576\r\n\r\n", "", "[")},
+	{name: "streams that are reset", copies: 1, alsoAnonymous: true, alpn: "h2", do: rapidReset},
+	{name: "slow headers", copies: 20, do: sendSlowly(putRequestHead + "X: ")},
+	{name: "idle connections", copies: 50, do: sendSlowly("")},
+	{name: "slow handshakes", copies: 20, noHandshake: true, do: sendSlowly("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")},
+	{name: "connections without a handshake", copies: 50, noHandshake: true, do: sendSlowly("")},
 }
 
-// ask sends a request whose body repeats more until the peer answers.
-func ask(head, body, more string) func(context.Context, net.Conn) error {
+// sendEndlessBody sends a request whose body repeats more until the peer answers.
+func sendEndlessBody(head, body, more string) func(context.Context, net.Conn) error {
 	return func(_ context.Context, c net.Conn) error {
 		// The answer may come before everything is sent. This goroutine ends with the connection.
 		go func() {
@@ -83,8 +83,8 @@ func ask(head, body, more string) func(context.Context, net.Conn) error {
 	}
 }
 
-// slowly sends begin at once, and then one byte per second.
-func slowly(begin string) func(context.Context, net.Conn) error {
+// sendSlowly sends begin at once, and then one byte per second.
+func sendSlowly(begin string) func(context.Context, net.Conn) error {
 	return func(ctx context.Context, c net.Conn) error {
 		if _, err := io.WriteString(c, begin); err != nil {
 			return err
@@ -107,9 +107,9 @@ func slowly(begin string) func(context.Context, net.Conn) error {
 	}
 }
 
-// reset opens streams and resets them at once, as fast as possible. The peer must end the
+// rapidReset opens streams and resets them at once, as fast as possible. The peer must end the
 // connection.
-func reset(_ context.Context, c net.Conn) error {
+func rapidReset(_ context.Context, c net.Conn) error {
 	out := bufio.NewWriter(c)
 	if _, err := out.WriteString(http2.ClientPreface); err != nil {
 		return err
@@ -137,17 +137,17 @@ func reset(_ context.Context, c net.Conn) error {
 	return nil
 }
 
-// onslaught holds the results of all attacks.
-type onslaught struct {
-	mu    sync.Mutex // guards the fields below
-	done  map[string]int
-	last  map[string]error
-	wrong error
-	peak  map[int]int // largest memory of each peer, in bytes
+// attackResults holds the results of all attacks.
+type attackResults struct {
+	mu         sync.Mutex // guards the fields below
+	done       map[string]int
+	last       map[string]error
+	violation  error
+	peakMemory map[int]int // largest memory of each peer, in bytes
 }
 
-// attacked repeats one attack on one peer until ctx ends.
-func (o *onslaught) attacked(ctx context.Context, a attack, who string, config *tls.Config, address string) {
+// repeatAttack repeats one attack on one peer until ctx ends.
+func (o *attackResults) repeatAttack(ctx context.Context, a attack, who string, config *tls.Config, address string) {
 	try := func() error {
 		var dialer net.Dialer
 		c, err := dialer.DialContext(ctx, "tcp", address)
@@ -156,7 +156,7 @@ func (o *onslaught) attacked(ctx context.Context, a attack, who string, config *
 		}
 		defer c.Close()
 		defer context.AfterFunc(ctx, func() { c.Close() })()
-		if !a.unshaken {
+		if !a.noHandshake {
 			config := config.Clone()
 			if a.alpn != "" {
 				config.NextProtos = []string{a.alpn}
@@ -176,8 +176,8 @@ func (o *onslaught) attacked(ctx context.Context, a attack, who string, config *
 		o.mu.Lock()
 		switch {
 		case errors.Is(err, errServed):
-			o.wrong = fmt.Errorf("%s, at %s: %w", name, address, err)
-		case err == nil, who == stranger && errors.As(err, &alert) && alert.Op == "remote error":
+			o.violation = fmt.Errorf("%s, at %s: %w", name, address, err)
+		case err == nil, who == anonymousCaller && errors.As(err, &alert) && alert.Op == "remote error":
 			o.done[name]++
 		default:
 			o.last[name] = err
@@ -185,39 +185,39 @@ func (o *onslaught) attacked(ctx context.Context, a attack, who string, config *
 		o.mu.Unlock()
 		select {
 		case <-ctx.Done():
-		case <-time.After(pause):
+		case <-time.After(reconnectDelay):
 		}
 	}
 }
 
-const stranger, unprivileged = "without an identity", "with an identity that may do nothing"
+const anonymousCaller, unprivilegedCaller = "without an identity", "with an identity that may do nothing"
 
-// hostile makes all attacks on every peer at the same time.
-func hostile(ctx context.Context, t *Target) (Harm, error) {
+// runHostileClients makes all attacks on every peer at the same time.
+func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 	source, err := t.Source(ctx, "/workload/hostile")
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	configs := map[string]*tls.Config{unprivileged: source.Client(func(spiffeid.ID) error { return nil }), stranger: {InsecureSkipVerify: true}}
+	configs := map[string]*tls.Config{unprivilegedCaller: source.Client(func(spiffeid.ID) error { return nil }), anonymousCaller: {InsecureSkipVerify: true}}
 	before := map[int]int{}
 	for i := range t.Peers() {
 		if before[i], err = t.memory(i); err != nil {
-			return Harm{}, errors.Join(err, source.Close())
+			return Fault{}, errors.Join(err, source.Close())
 		}
 	}
-	o := &onslaught{done: map[string]int{}, last: map[string]error{}, peak: map[int]int{}}
+	o := &attackResults{done: map[string]int{}, last: map[string]error{}, peakMemory: map[int]int{}}
 	run, end := context.WithCancel(context.Background())
 	var wait sync.WaitGroup
 	var want []string
 	for _, a := range attacks {
 		for who, config := range configs {
-			if who == stranger && !a.strange && !a.unshaken || who == unprivileged && a.unshaken {
+			if who == anonymousCaller && !a.alsoAnonymous && !a.noHandshake || who == unprivilegedCaller && a.noHandshake {
 				continue
 			}
 			want = append(want, who+": "+a.name)
 			for _, api := range t.APIs() {
 				for range a.copies {
-					wait.Go(func() { o.attacked(run, a, who, config, strings.TrimPrefix(api, "https://")) })
+					wait.Go(func() { o.repeatAttack(run, a, who, config, strings.TrimPrefix(api, "https://")) })
 				}
 			}
 		}
@@ -227,7 +227,7 @@ func hostile(ctx context.Context, t *Target) (Harm, error) {
 			for i := range t.Peers() {
 				if now, err := t.memory(i); err == nil {
 					o.mu.Lock()
-					o.peak[i] = max(o.peak[i], now)
+					o.peakMemory[i] = max(o.peakMemory[i], now)
 					o.mu.Unlock()
 				}
 			}
@@ -238,12 +238,12 @@ func hostile(ctx context.Context, t *Target) (Harm, error) {
 			}
 		}
 	})
-	return Harm{What: fmt.Sprintf("%d kinds of attack on every peer", len(want)), Running: t.peers(), Check: func(context.Context) error {
+	return Fault{Description: fmt.Sprintf("%d kinds of attack on every peer", len(want)), Running: t.peers(), Check: func(context.Context) error {
 		o.mu.Lock()
 		defer o.mu.Unlock()
-		failed := o.wrong
-		for i, peak := range o.peak {
-			if peak > before[i]+growth {
+		failed := o.violation
+		for i, peak := range o.peakMemory {
+			if peak > before[i]+maxMemoryGrowth {
 				failed = errors.Join(failed, fmt.Errorf("%s took %d MiB, and %d MiB before", harness.PeerName(i), peak>>20, before[i]>>20))
 			}
 		}
@@ -252,15 +252,15 @@ func hostile(ctx context.Context, t *Target) (Harm, error) {
 		end()
 		wait.Wait()
 		return source.Close()
-	}, Bit: func(context.Context) error {
+	}, VerifyEffect: func(context.Context) error {
 		var failed error
 		for _, name := range want {
 			if o.done[name] < t.Peers() {
 				failed = errors.Join(failed, fmt.Errorf("%s: only %d times: %v", name, o.done[name], o.last[name]))
 			}
 		}
-		if len(o.peak) != t.Peers() {
-			failed = errors.Join(failed, fmt.Errorf("the memory of %v alone was seen", slices.Collect(maps.Keys(o.peak))))
+		if len(o.peakMemory) != t.Peers() {
+			failed = errors.Join(failed, fmt.Errorf("the memory of %v alone was seen", slices.Collect(maps.Keys(o.peakMemory))))
 		}
 		return failed
 	}}, nil
@@ -268,7 +268,7 @@ func hostile(ctx context.Context, t *Target) (Harm, error) {
 
 // memory returns the memory of a peer in bytes. It works only on Linux.
 func (t *Target) memory(peer int) (bytes int, err error) {
-	pid, _, runs := t.Peer(peer).Running()
+	pid, _, runs := t.Peer(peer).PID()
 	if !runs {
 		return 0, fmt.Errorf("%s does not run", harness.PeerName(peer))
 	}
@@ -281,6 +281,6 @@ func (t *Target) memory(peer int) (bytes int, err error) {
 	return bytes << 10, err
 }
 
-func hostilities() []Nemesis {
-	return []Nemesis{{Name: "hostile", About: "huge, endless and deep bodies, streams reset at once, slow and idle connections, at every peer", Hold: 12 * time.Second, Alone: true, Do: hostile}}
+func hostileClientNemeses() []Nemesis {
+	return []Nemesis{{Name: "hostile", About: "huge, endless and deep bodies, streams reset at once, slow and idle connections, at every peer", MinDuration: 12 * time.Second, Exclusive: true, Inject: runHostileClients}}
 }

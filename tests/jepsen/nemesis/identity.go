@@ -18,31 +18,31 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// life is the lifetime of an SVID. SVIDs are replaced after half of it.
-const life = 6 * time.Second
+// svidLifetime is the lifetime of an SVID. SVIDs are replaced after half of it.
+const svidLifetime = 6 * time.Second
 
-// identities expire, and their authority is replaced. This affects peers, Keepers and clients. A
+// identityNemeses expire, and their authority is replaced. This affects peers, Keepers and clients. A
 // peer then accepts no new connection without a valid SVID, and no request of a client whose SVID
 // has expired. An existing connection continues while the client's SVID is valid. Between peers, it
 // continues until it is due for replacement.
-func identities() []Nemesis {
-	short := func(o *harness.Options) { o.TTL = life }
+func identityNemeses() []Nemesis {
+	short := func(o *harness.Options) { o.SVIDLifetime = svidLifetime }
 	return []Nemesis{
-		{Name: "svid-short", About: "SVIDs that live for seconds, then another authority, then the old one trusted no more", Hold: life + 2*time.Second, Prepare: short, Do: rotateAuthority},
-		{Name: "identity-down", About: "SVIDs that live for seconds, and their provider down for longer", Hold: 5 * time.Second, Prepare: short,
-			Do: func(ctx context.Context, t *Target) (Harm, error) {
-				svid, err := t.Authority.Issue(harness.Superuser, time.Hour)
+		{Name: "svid-short", About: "SVIDs that live for seconds, then another authority, then the old one trusted no more", MinDuration: svidLifetime + 2*time.Second, Prepare: short, Inject: rotateAuthority},
+		{Name: "identity-down", About: "SVIDs that live for seconds, and their provider down for longer", MinDuration: 5 * time.Second, Prepare: short,
+			Inject: func(ctx context.Context, t *Target) (Fault, error) {
+				svid, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
 				if err != nil {
-					return Harm{}, err
+					return Fault{}, err
 				}
 				t.Authority.Pause()
-				harm := Harm{What: "no SVID for longer than one lives", Silenced: t.peers(), Undo: func(context.Context) error { return t.Authority.Resume() }, Check: func(ctx context.Context) error {
-					return t.refused(ctx, svid, t.Authority.Bundle(), "who has an SVID is let in by a peer whose own one has ended")
+				harm := Fault{Description: "no SVID for longer than one lives", Silenced: t.peers(), Undo: func(context.Context) error { return t.Authority.Resume() }, Check: func(ctx context.Context) error {
+					return t.checkSVIDRejected(ctx, svid, t.Authority.Bundle(), "who has an SVID is let in by a peer whose own one has ended")
 				}}
 				select {
 				case <-ctx.Done():
 					return harm, ctx.Err()
-				case <-time.After(life): // the last SVID has expired
+				case <-time.After(svidLifetime): // the last SVID has expired
 					return harm, nil
 				}
 			}},
@@ -51,26 +51,26 @@ func identities() []Nemesis {
 
 // rotateAuthority makes another authority sign, and removes the old one from the trust bundle
 // during the fault. The fault had no effect on a peer that has not replaced its SVID.
-func rotateAuthority(ctx context.Context, t *Target) (Harm, error) {
+func rotateAuthority(ctx context.Context, t *Target) (Fault, error) {
 	before := time.Now()
-	old, err := t.Authority.Issue(harness.Superuser, time.Hour)
+	old, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	oldBundle := t.Authority.Bundle()
 	for _, api := range t.APIs() {
 		if err := listOnce(ctx, api, old, oldBundle); err != nil {
-			return Harm{}, fmt.Errorf("an SVID that is to be refused later is not admitted before: %w", err)
+			return Fault{}, fmt.Errorf("an SVID that is to be refused later is not admitted before: %w", err)
 		}
 	}
 	if err := t.Authority.RotateAuthority(); err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	return Harm{What: "another authority signs", Running: t.peers(), Check: func(ctx context.Context) error {
+	return Fault{Description: "another authority signs", Running: t.peers(), Check: func(ctx context.Context) error {
 		if err := t.Authority.RetireAuthorities(); err != nil {
 			return err
 		}
-		next, err := t.Authority.Issue(harness.Superuser, time.Hour)
+		next, err := t.Authority.Issue(harness.SuperuserPath, time.Hour)
 		if err != nil {
 			return err
 		}
@@ -79,8 +79,8 @@ func rotateAuthority(ctx context.Context, t *Target) (Harm, error) {
 				return fmt.Errorf("%s does not admit an SVID of the new authority: %w", harness.PeerName(i), err)
 			}
 		}
-		return errors.Join(t.refused(ctx, old, t.Authority.Bundle(), "an SVID of an authority that was retired is admitted"),
-			t.refused(ctx, next, oldBundle, "a peer shows an SVID of an authority that was retired"))
+		return errors.Join(t.checkSVIDRejected(ctx, old, t.Authority.Bundle(), "an SVID of an authority that was retired is admitted"),
+			t.checkSVIDRejected(ctx, next, oldBundle, "a peer shows an SVID of an authority that was retired"))
 	}, Undo: func(ctx context.Context) error {
 		return harness.Poll(ctx, func() error {
 			s, err := t.Operator.Status(ctx)
@@ -88,7 +88,7 @@ func rotateAuthority(ctx context.Context, t *Target) (Harm, error) {
 				return err
 			}
 			for _, p := range s.Peers {
-				if !p.SVIDExpiry.After(before.Add(life + time.Second)) {
+				if !p.SVIDExpiry.After(before.Add(svidLifetime + time.Second)) {
 					return fmt.Errorf("the SVID of %s ends at %s: it has not been replaced", p.ID, p.SVIDExpiry)
 				}
 			}
@@ -97,9 +97,9 @@ func rotateAuthority(ctx context.Context, t *Target) (Harm, error) {
 	}}, nil
 }
 
-// refused returns an error with the text what when a peer still answers on a new connection. It
+// checkSVIDRejected returns an error with the text what when a peer still answers on a new connection. It
 // repeats the check, because the peers need time to learn of the change.
-func (t *Target) refused(ctx context.Context, svid *x509svid.SVID, bundle *x509bundle.Bundle, what string) error {
+func (t *Target) checkSVIDRejected(ctx context.Context, svid *x509svid.SVID, bundle *x509bundle.Bundle, what string) error {
 	limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	return harness.Poll(limit, func() error {
@@ -114,14 +114,14 @@ func (t *Target) refused(ctx context.Context, svid *x509svid.SVID, bundle *x509b
 
 // listOnce requests a list on a new connection, with the given SVID.
 func listOnce(ctx context.Context, api string, svid *x509svid.SVID, bundle *x509bundle.Bundle) error {
-	transport := shows(svid, bundle)
+	transport := transportWithSVID(svid, bundle)
 	defer transport.CloseIdleConnections()
 	return list(ctx, transport, api)
 }
 
-// shows returns a transport that connects with the given SVID, and keeps its connections.
-func shows(svid *x509svid.SVID, bundle *x509bundle.Bundle) *http.Transport {
-	return &http.Transport{TLSClientConfig: identity.New(svid, bundle).Client(func(spiffeid.ID) error { return nil })}
+// transportWithSVID returns a transport that connects with the given SVID, and keeps its connections.
+func transportWithSVID(svid *x509svid.SVID, bundle *x509bundle.Bundle) *http.Transport {
+	return &http.Transport{TLSClientConfig: identity.NewSource(svid, bundle).Client(func(spiffeid.ID) error { return nil })}
 }
 
 func list(ctx context.Context, transport *http.Transport, api string) error {

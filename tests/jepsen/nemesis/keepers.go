@@ -19,97 +19,97 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// keepers are faults of Keepers. They lose their shares, which they keep only in memory, or have
+// keeperNemeses are faults of Keepers. They lose their shares, which they keep only in memory, or have
 // wrong ones.
-func keepers() []Nemesis {
+func keeperNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "keepers-restart", About: "a Keeper dies, as many as unseal are left, and it starts empty", Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "keepers-restart", About: "a Keeper dies, as many as unseal are left, and it starts empty", Inject: func(_ context.Context, t *Target) (Fault, error) {
 			lost := t.Random.IntN(t.Keepers())
-			if err := down(t.Keeper(lost)); err != nil {
-				return Harm{}, err
+			if err := killAll(t.Keeper(lost)); err != nil {
+				return Fault{}, err
 			}
-			return Harm{What: "lost: " + harness.KeeperName(lost), Running: t.peers(), Undo: func(context.Context) error { return up(t.Keeper(lost)) }}, nil
+			return Fault{Description: "lost: " + harness.KeeperName(lost), Running: t.peers(), Undo: func(context.Context) error { return startAll(t.Keeper(lost)) }}, nil
 		}},
-		{Name: "keepers-lost", About: "all Keepers die, a follower restarts and stays sealed; the Keepers come back empty, and are refilled", Hold: 5 * time.Second, Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
-			shares, err := t.recovery(ctx)
+		{Name: "keepers-lost", About: "all Keepers die, a follower restarts and stays sealed; the Keepers come back empty, and are refilled", MinDuration: 5 * time.Second, Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
+			shares, err := t.exportRecoveryShares(ctx)
 			if err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			victim := t.voters(leader)[0]
-			if err := errors.Join(down(t.keepers()...), down(t.Peer(victim)), up(t.Peer(victim))); err != nil {
-				return Harm{}, err
+			if err := errors.Join(killAll(t.keepers()...), killAll(t.Peer(victim)), startAll(t.Peer(victim))); err != nil {
+				return Fault{}, err
 			}
-			return Harm{What: "all Keepers, and " + harness.PeerName(victim) + " restarted", Silenced: []int{victim}, Running: t.peers(victim), Undo: func(ctx context.Context) error {
-				return errors.Join(up(t.keepers()...), t.reopen(ctx, shares))
+			return Fault{Description: "all Keepers, and " + harness.PeerName(victim) + " restarted", Silenced: []int{victim}, Running: t.peers(victim), Undo: func(ctx context.Context) error {
+				return errors.Join(startAll(t.keepers()...), t.unsealIfNeeded(ctx, shares))
 			}}, nil
 		})},
-		{Name: "keepers-too-few", About: "one Keeper too few is left to unseal, and both followers restart; the others serve on, and say that nobody may fail any more", Hold: 5 * time.Second, Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
-			shares, err := t.recovery(ctx)
+		{Name: "keepers-too-few", About: "one Keeper too few is left to unseal, and both followers restart; the others serve on, and say that nobody may fail any more", MinDuration: 5 * time.Second, Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
+			shares, err := t.exportRecoveryShares(ctx)
 			if err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			gone := t.keepers()[:t.Keepers()-1]
 			victims := t.voters(leader)
-			err = down(gone...)
+			err = killAll(gone...)
 			for _, i := range victims {
-				err = errors.Join(err, down(t.Peer(i)), up(t.Peer(i)))
+				err = errors.Join(err, killAll(t.Peer(i)), startAll(t.Peer(i)))
 			}
-			return Harm{What: fmt.Sprintf("all Keepers but one, and %v restarted", names(victims)), Silenced: victims, Running: t.peers(victims...),
+			return Fault{Description: fmt.Sprintf("all Keepers but one, and %v restarted", peerNames(victims)), Silenced: victims, Running: t.peers(victims...),
 				Check: func(ctx context.Context) error {
 					status, err := t.Operator.Status(ctx)
-					if err == nil && status.Tolerance > 0 {
-						err = fmt.Errorf("one voter has keys, and the status says that %d may fail", status.Tolerance)
+					if err == nil && status.FailureTolerance > 0 {
+						err = fmt.Errorf("one voter has keys, and the status says that %d may fail", status.FailureTolerance)
 					}
 					for _, i := range victims {
-						if _, _, runs := t.Peer(i).Running(); !runs {
+						if _, _, runs := t.Peer(i).PID(); !runs {
 							err = errors.Join(err, fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(i)))
 						}
 					}
 					return err
 				},
-				Undo: func(ctx context.Context) error { return errors.Join(up(gone...), t.reopen(ctx, shares)) }}, err
+				Undo: func(ctx context.Context) error { return errors.Join(startAll(gone...), t.unsealIfNeeded(ctx, shares)) }}, err
 		})},
-		{Name: "keepers-silent", About: "Keepers are frozen, which for peers is as if they were cut off: one too many of them, and a follower restarts and stays sealed until they answer", Hold: 5 * time.Second, Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "keepers-silent", About: "Keepers are frozen, which for peers is as if they were cut off: one too many of them, and a follower restarts and stays sealed until they answer", MinDuration: 5 * time.Second, Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			victim := t.voters(leader)[0]
 			silent := t.keepers()[:t.Keepers()-1]
-			harm := Harm{What: fmt.Sprintf("frozen: all Keepers but one, and %s restarted", harness.PeerName(victim)), Silenced: []int{victim}, Running: t.peers(victim),
+			harm := Fault{Description: fmt.Sprintf("frozen: all Keepers but one, and %s restarted", harness.PeerName(victim)), Silenced: []int{victim}, Running: t.peers(victim),
 				Check: func(context.Context) error {
-					if _, _, runs := t.Peer(victim).Running(); !runs {
+					if _, _, runs := t.Peer(victim).PID(); !runs {
 						return fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(victim))
 					}
 					return nil
 				},
-				Undo: func(context.Context) error { return up(silent...) }}
+				Undo: func(context.Context) error { return startAll(silent...) }}
 			var err error
 			for _, k := range silent {
 				err = errors.Join(err, k.Freeze())
 			}
-			return harm, errors.Join(err, down(t.Peer(victim)), up(t.Peer(victim)))
+			return harm, errors.Join(err, killAll(t.Peer(victim)), startAll(t.Peer(victim)))
 		})},
-		{Name: "shares-lost", About: "all Keepers and all peers die at once, and the holders of recovery shares open the cluster again", Do: func(ctx context.Context, t *Target) (Harm, error) {
-			shares, err := t.recovery(ctx)
+		{Name: "shares-lost", About: "all Keepers and all peers die at once, and the holders of recovery shares open the cluster again", Inject: func(ctx context.Context, t *Target) (Fault, error) {
+			shares, err := t.exportRecoveryShares(ctx)
 			if err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			var peers []*process.Child
 			for i := range t.Peers() {
 				peers = append(peers, t.Peer(i))
 			}
-			if err := errors.Join(down(t.keepers()...), down(peers...), up(t.keepers()...), up(peers...)); err != nil {
-				return Harm{}, err
+			if err := errors.Join(killAll(t.keepers()...), killAll(peers...), startAll(t.keepers()...), startAll(peers...)); err != nil {
+				return Fault{}, err
 			}
-			return Harm{What: "all Keepers and all peers", Silenced: t.peers(), Undo: func(ctx context.Context) error { return t.reopen(ctx, shares) }}, nil
+			return Fault{Description: "all Keepers and all peers", Silenced: t.peers(), Undo: func(ctx context.Context) error { return t.unsealIfNeeded(ctx, shares) }}, nil
 		}},
-		{Name: "shares-wrong", About: "an attacker with a peer's identity gives a Keeper a wrong share, and all peers restart", Do: func(ctx context.Context, t *Target) (Harm, error) {
+		{Name: "shares-wrong", About: "an attacker with a peer's identity gives a Keeper a wrong share, and all peers restart", Inject: func(ctx context.Context, t *Target) (Fault, error) {
 			which := t.Random.IntN(t.Keepers())
 			source, err := t.Source(ctx, "/spike/nexus/"+harness.PeerName(0))
 			if err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			defer source.Close()
 			liar, err := t.keeperClient(which, source, 1)
 			if err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			defer liar.Close()
 			var peers []*process.Child
@@ -117,16 +117,16 @@ func keepers() []Nemesis {
 			for i := range t.Peers() {
 				peers = append(peers, t.Peer(i))
 			}
-			if err := down(peers...); err != nil {
-				return Harm{}, err
+			if err := killAll(peers...); err != nil {
+				return Fault{}, err
 			}
 			// Wait for all shares, because a second wrong one would be too many.
 			undo := func(ctx context.Context) error {
-				return errors.Join(up(peers...), t.awaitKeepers(ctx))
+				return errors.Join(startAll(peers...), t.awaitKeepers(ctx))
 			}
-			slots, err := liar.Holds(ctx)
+			slots, err := liar.ListShares(ctx)
 			if err != nil || len(slots) == 0 {
-				return Harm{Undo: undo}, fmt.Errorf("%s holds %d shares: %v", harness.KeeperName(which), len(slots), err)
+				return Fault{Undo: undo}, fmt.Errorf("%s holds %d shares: %v", harness.KeeperName(which), len(slots), err)
 			}
 			for _, slot := range slots {
 				wrong := make([]byte, 32)
@@ -134,11 +134,11 @@ func keepers() []Nemesis {
 					wrong[i] = byte(t.Random.UintN(256))
 				}
 				wrong[0] = 0 // so that the number is below the order of the group
-				if err := liar.Place(ctx, seal.Slot{Cluster: slot.Cluster, Set: slot.Set, Index: slot.Index}, wrong); err != nil {
-					return Harm{Undo: undo}, err
+				if err := liar.Place(ctx, seal.ShareRef{Cluster: slot.Cluster, Set: slot.Set, Index: slot.Index}, wrong); err != nil {
+					return Fault{Undo: undo}, err
 				}
 			}
-			return Harm{What: "a wrong share: " + harness.KeeperName(which), Silenced: t.peers(), Undo: undo}, nil
+			return Fault{Description: "a wrong share: " + harness.KeeperName(which), Silenced: t.peers(), Undo: undo}, nil
 		}},
 	}
 }
@@ -149,15 +149,17 @@ func (t *Target) keeperClient(i int, source *identity.Source, rank uint64) (*kee
 	return keeper.NewClient(keeper.ClientOptions{
 		Name: harness.KeeperName(i), URL: t.Keeper(i).Address, Source: source,
 		TrustDomains: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString(harness.TrustDomain)},
-		Roster:       func() keeper.Roster { return keeper.Roster{IDs: names(t.peers()), Incarnation: rank, Index: rank} },
+		Members: func() keeper.MemberList {
+			return keeper.MemberList{IDs: peerNames(t.peers()), Incarnation: rank, Index: rank}
+		},
 	})
 }
 
 // awaitKeepers waits until every Keeper has proven its share.
 func (t *Target) awaitKeepers(ctx context.Context) error {
 	return harness.Poll(ctx, func() error {
-		if k, err := t.Operator.VerifyKeepers(ctx); err != nil || k.Good < t.Keepers() {
-			return fmt.Errorf("of %d Keepers %d are good: %v", t.Keepers(), k.Good, err)
+		if k, err := t.Operator.VerifyKeepers(ctx); err != nil || k.Verified < t.Keepers() {
+			return fmt.Errorf("of %d Keepers %d are good: %v", t.Keepers(), k.Verified, err)
 		}
 		return nil
 	})
@@ -170,10 +172,10 @@ func (t *Target) keepers() (list []*process.Child) {
 	return list
 }
 
-// reopen returns once a peer has keys. It uses the recovery shares when all peers answer and none
+// unsealIfNeeded returns once a peer has keys. It uses the recovery shares when all peers answer and none
 // has keys. That can happen when another fault has stopped all peers while too few Keepers had
 // shares.
-func (t *Target) reopen(ctx context.Context, shares []types.RestoreRequest) error {
+func (t *Target) unsealIfNeeded(ctx context.Context, shares []types.SubmitShareRequest) error {
 	asking, done, err := t.Client(ctx, "/spike/pilot/role/restore")
 	if err != nil {
 		return err
@@ -188,7 +190,7 @@ func (t *Target) reopen(ctx context.Context, shares []types.RestoreRequest) erro
 	return harness.Poll(ctx, func() (failed error) {
 		for i := range t.Peers() {
 			health, err := asking.Health(ctx, i)
-			if err == nil && health.Current && !health.Sealed {
+			if err == nil && health.Synced && !health.Sealed {
 				return nil
 			}
 			failed = errors.Join(failed, err)
@@ -205,8 +207,8 @@ func (t *Target) reopen(ctx context.Context, shares []types.RestoreRequest) erro
 	})
 }
 
-// recovery returns the current recovery shares.
-func (t *Target) recovery(ctx context.Context) (list []types.RestoreRequest, err error) {
+// exportRecoveryShares returns the current recovery shares.
+func (t *Target) exportRecoveryShares(ctx context.Context) (list []types.SubmitShareRequest, err error) {
 	key, err := age.GenerateX25519Identity()
 	if err != nil {
 		return nil, err
@@ -232,7 +234,7 @@ func (t *Target) recovery(ctx context.Context) (list []types.RestoreRequest, err
 		if err != nil {
 			return nil, err
 		}
-		list = append(list, types.RestoreRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
+		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
 	}
 	return list, nil
 }

@@ -18,41 +18,41 @@ import (
 // Limits of a transaction: the number of its operations, and the number of versions that they change.
 // keptVersions is the number of versions that each of the secrets here keeps.
 const (
-	mostOperations = 64
-	mostVersions   = 1000
-	keptVersions   = 16
+	maxOperations = 64
+	maxVersions   = 1000
+	keptVersions  = 16
 )
 
-// limits makes the largest writes that clients may make, and checks that every peer can handle
+// limitNemeses makes the largest writes that clients may make, and checks that every peer can handle
 // them.
-func limits() []Nemesis {
+func limitNemeses() []Nemesis {
 	return []Nemesis{
 		{Name: "restart-limits", About: "SIGKILL of all peers once they have a snapshot with the result of a transaction at its limits", Faults: 1,
 			Prepare: func(o *harness.Options) {
 				o.Args = append(o.Args, "--snapshot-bytes", "65536")
 			},
-			Do: func(ctx context.Context, t *Target) (Harm, error) {
+			Inject: func(ctx context.Context, t *Target) (Fault, error) {
 				if err := t.transactAtLimits(ctx); err != nil {
-					return Harm{}, err
+					return Fault{}, err
 				}
 				if err := t.snapshotEach(ctx); err != nil {
-					return Harm{}, err
+					return Fault{}, err
 				}
 				var all []func() error
 				for _, i := range t.peers() {
-					if err := down(t.Peer(i)); err != nil {
-						return Harm{}, err
+					if err := killAll(t.Peer(i)); err != nil {
+						return Fault{}, err
 					}
-					all = append(all, func() error { return up(t.Peer(i)) })
+					all = append(all, func() error { return startAll(t.Peer(i)) })
 				}
-				return Harm{What: "killed after a transaction at its limits: all peers", Silenced: t.peers(), Undo: func(context.Context) (failed error) {
+				return Fault{Description: "killed after a transaction at its limits: all peers", Silenced: t.peers(), Undo: func(context.Context) (failed error) {
 					for _, start := range all {
 						failed = errors.Join(failed, start())
 					}
 					return failed
 				}}, nil
 			}},
-		{Name: "links-narrow-values", About: "a follower that lacks values of a megabyte gets 4 Mbit/s, and must catch up", Faults: 1, Do: led(narrowValues)},
+		{Name: "links-narrow-values", About: "a follower that lacks values of a megabyte gets 4 Mbit/s, and must catch up", Faults: 1, Inject: withLeader(largeValuesOverSlowLink)},
 	}
 }
 
@@ -61,7 +61,7 @@ func limits() []Nemesis {
 func (t *Target) transactAtLimits(ctx context.Context) error {
 	place := fmt.Sprintf("limits/%d/", t.Recorder.Now())
 	var puts, deletes []types.Operation
-	for i, left := 0, mostVersions-1; i < mostOperations; i++ {
+	for i, left := 0, maxVersions-1; i < maxOperations; i++ {
 		o := types.Operation{Op: "delete", Path: place + strconv.Itoa(i)}
 		for v := secret.Version(1); v <= keptVersions && left > 0; v++ {
 			o.Versions = append(o.Versions, v)
@@ -85,8 +85,8 @@ func (t *Target) transactAtLimits(ctx context.Context) error {
 func (t *Target) transact(ctx context.Context, f string, list []types.Operation) (err error) {
 	limit, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	t.Recorder.Do(history.Op{Workload: "limits", F: f, Peer: history.Anybody}, func(op *history.Op) {
-		var answer types.TransactAnswer
+	t.Recorder.Do(history.Op{Workload: "limits", F: f, Peer: history.AnyPeer}, func(op *history.Op) {
+		var answer types.TransactResponse
 		if answer, err = t.Operator.Transact(limit, list...); err != nil {
 			op.Outcome, op.Error = history.Unknown, err.Error()
 			return
@@ -103,13 +103,13 @@ func (t *Target) transact(ctx context.Context, f string, list []types.Operation)
 // snapshotEach waits until every peer has taken another snapshot.
 func (t *Target) snapshotEach(ctx context.Context) error {
 	for _, i := range t.peers() {
-		before, err := t.snapshots(ctx, i, "taken")
+		before, err := t.snapshotCount(ctx, i, "taken")
 		if err != nil {
 			return err
 		}
 		limit, cancel := context.WithTimeout(ctx, 45*time.Second)
 		err = harness.Poll(limit, func() error {
-			if now, err := t.snapshots(limit, i, "taken"); err != nil || now <= before {
+			if now, err := t.snapshotCount(limit, i, "taken"); err != nil || now <= before {
 				return fmt.Errorf("%s takes no snapshot: %v", harness.PeerName(i), err)
 			}
 			return nil
@@ -122,37 +122,37 @@ func (t *Target) snapshotEach(ctx context.Context) error {
 	return nil
 }
 
-// narrowValues stops a follower while clients write large values. The follower comes back behind a
+// largeValuesOverSlowLink stops a follower while clients write large values. The follower comes back behind a
 // narrow link.
-func narrowValues(ctx context.Context, t *Target, leader int) (Harm, error) {
+func largeValuesOverSlowLink(ctx context.Context, t *Target, leader int) (Fault, error) {
 	// In one message, these values would take about 20 s.
 	const values, size, rate = 12, 900 << 10, 4_000_000 / 8
 	victim := t.voters(leader)[0]
-	others, done, err := t.Client(ctx, harness.Superuser, t.peers(victim)...)
+	others, done, err := t.Client(ctx, harness.SuperuserPath, t.peers(victim)...)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	defer done()
-	if err := down(t.Peer(victim)); err != nil {
-		return Harm{}, err
+	if err := killAll(t.Peer(victim)); err != nil {
+		return Fault{}, err
 	}
 	last := uint64(0)
 	for i := range values {
 		path := fmt.Sprintf("narrow/%d/%d", t.Recorder.Now(), i)
-		err := t.changed(ctx, others, path, func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeAnswer, error) {
+		err := t.changeAndRecord(ctx, others, path, func(ctx context.Context, cl *client.Client, path string) (string, types.ChangeResponse, error) {
 			answer, err := cl.Put(ctx, path, map[string]string{"v": strings.Repeat("x", size)}, nil)
 			last = max(last, answer.Index)
 			return "write", answer, err
 		})
 		if err != nil {
-			return Harm{What: "down: " + harness.PeerName(victim), Undo: func(context.Context) error { return up(t.Peer(victim)) }}, err
+			return Fault{Description: "down: " + harness.PeerName(victim), Undo: func(context.Context) error { return startAll(t.Peer(victim)) }}, err
 		}
 	}
-	to := pairs(t.peers(victim), []int{victim})
+	to := linkPairs(t.peers(victim), []int{victim})
 	for _, p := range to {
-		t.Links.Narrow(p[0], p[1], rate)
+		t.Links.LimitBandwidth(p[0], p[1], rate)
 	}
-	harm := Harm{What: "narrow, with large values to come: " + harness.PeerName(victim), Running: t.peers(victim), Check: func(ctx context.Context) error {
+	harm := Fault{Description: "narrow, with large values to come: " + harness.PeerName(victim), Running: t.peers(victim), Check: func(ctx context.Context) error {
 		limit, cancel := context.WithTimeout(ctx, 2*time.Minute)
 		defer cancel()
 		return harness.Poll(limit, func() error {
@@ -165,10 +165,10 @@ func narrowValues(ctx context.Context, t *Target, leader int) (Harm, error) {
 			return fmt.Errorf("%s does not catch up with index %d over a link of %d bytes a second: %v", harness.PeerName(victim), last, rate, err)
 		})
 	}}
-	return harm.through(t, to, func(n harness.Traffic) error {
+	return harm.withLinkCheck(t, to, func(n harness.Traffic) error {
 		if n.Slowed == 0 {
 			return errors.New("nothing had to wait")
 		}
 		return nil
-	}), up(t.Peer(victim))
+	}), startAll(t.Peer(victim))
 }

@@ -10,75 +10,75 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// links are slow, lossy or narrow, or permanently cut in one direction. Peers also change their
+// linkNemeses are slow, lossy or narrow, or permanently cut in one direction. Peers also change their
 // addresses.
-func links() []Nemesis {
+func linkNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Alone: true, Hold: 6 * time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
-			all := pairs(t.peers(), t.peers())
+		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Exclusive: true, MinDuration: 6 * time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
+			all := linkPairs(t.peers(), t.peers())
 			for _, p := range all {
-				t.Links.Slow(p[0], p[1], 75*time.Millisecond, 50*time.Millisecond)
+				t.Links.Delay(p[0], p[1], 75*time.Millisecond, 50*time.Millisecond)
 			}
-			return Harm{What: "all links are slow", Running: t.peers()}.through(t, all, func(n harness.Traffic) error {
+			return Fault{Description: "all links are slow", Running: t.peers()}.withLinkCheck(t, all, func(n harness.Traffic) error {
 				if n.Slowed == 0 || n.Waited/time.Duration(n.Slowed) < 25*time.Millisecond {
 					return fmt.Errorf("%d packets waited %s together", n.Slowed, n.Waited)
 				}
 				return nil
 			}), nil
 		}},
-		{Name: "links-lossy", About: "half of the packets from and to a voter are lost", Hold: 6 * time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "links-lossy", About: "half of the packets from and to a voter are lost", MinDuration: 6 * time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
 			victim := t.voters()[0]
-			both := slices.Concat(pairs([]int{victim}, t.peers()), pairs(t.peers(), []int{victim}))
+			both := slices.Concat(linkPairs([]int{victim}, t.peers()), linkPairs(t.peers(), []int{victim}))
 			for _, p := range both {
-				t.Links.Lose(p[0], p[1], 50)
+				t.Links.DropPackets(p[0], p[1], 50)
 			}
-			return Harm{What: "half is lost: " + harness.PeerName(victim)}.through(t, both, func(n harness.Traffic) error {
+			return Fault{Description: "half is lost: " + harness.PeerName(victim)}.withLinkCheck(t, both, func(n harness.Traffic) error {
 				if n.Lost == 0 {
 					return errors.New("nothing was lost")
 				}
 				return nil
 			}), nil
 		}},
-		{Name: "links-narrow", About: "a follower that lacks what the others have compacted gets 1 Mbit/s", Hold: 8 * time.Second,
+		{Name: "links-narrow", About: "a follower that lacks what the others have compacted gets 1 Mbit/s", MinDuration: 8 * time.Second,
 			Prepare: func(o *harness.Options) { o.Args = append(o.Args, "--snapshot-bytes", "65536") },
-			Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+			Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 				victim := t.voters(leader)[0]
-				to := pairs(t.peers(victim), []int{victim})
-				if err := down(t.Peer(victim)); err != nil {
-					return Harm{}, err
+				to := linkPairs(t.peers(victim), []int{victim})
+				if err := killAll(t.Peer(victim)); err != nil {
+					return Fault{}, err
 				}
 				select { // long enough for several compactions
 				case <-ctx.Done():
 				case <-time.After(4 * time.Second):
 				}
 				for _, p := range to {
-					t.Links.Narrow(p[0], p[1], 1_000_000/8)
+					t.Links.LimitBandwidth(p[0], p[1], 1_000_000/8)
 				}
-				harm := Harm{What: "narrow: " + harness.PeerName(victim), Running: t.peers(victim)}
-				return harm.through(t, pairs([]int{leader}, []int{victim}), func(n harness.Traffic) error {
+				harm := Fault{Description: "narrow: " + harness.PeerName(victim), Running: t.peers(victim)}
+				return harm.withLinkCheck(t, linkPairs([]int{leader}, []int{victim}), func(n harness.Traffic) error {
 					if n.Slowed == 0 {
 						return errors.New("nothing had to wait")
 					}
 					return nil
-				}), up(t.Peer(victim))
+				}), startAll(t.Peer(victim))
 			})},
-		{Name: "mute-forever", About: "a follower hears, and cannot send, all the time; the others keep their pace", Hold: coreHold, Do: core(func(t *Target, victim, other int) { t.Links.Cut(victim, other) })},
-		{Name: "deaf-forever", About: "a follower sends, and hears nobody, all the time; the others keep their pace", Hold: coreHold, Do: core(func(t *Target, victim, other int) { t.Links.Cut(other, victim) })},
-		{Name: "readdress", About: "all peers stop, and come back at other addresses", Hold: time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "mute-forever", About: "a follower hears, and cannot send, all the time; the others keep their pace", MinDuration: majorityPaceWindow, Inject: cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(victim, other) })},
+		{Name: "deaf-forever", About: "a follower sends, and hears nobody, all the time; the others keep their pace", MinDuration: majorityPaceWindow, Inject: cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(other, victim) })},
+		{Name: "readdress", About: "all peers stop, and come back at other addresses", MinDuration: time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
 			for _, i := range t.peers() {
-				if err := down(t.Peer(i)); err != nil {
-					return Harm{}, err
+				if err := killAll(t.Peer(i)); err != nil {
+					return Fault{}, err
 				}
 			}
 			if err := t.Readdress(); err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			for _, i := range t.peers() {
-				if err := up(t.Peer(i)); err != nil {
-					return Harm{}, err
+				if err := startAll(t.Peer(i)); err != nil {
+					return Fault{}, err
 				}
 			}
-			return Harm{What: "all peers at other addresses", Check: func(ctx context.Context) error {
+			return Fault{Description: "all peers at other addresses", Check: func(ctx context.Context) error {
 				limit, cancel := context.WithTimeout(ctx, time.Minute)
 				defer cancel()
 				if _, err := t.Leader(limit); err != nil {
@@ -87,7 +87,7 @@ func links() []Nemesis {
 				return nil
 			}}, nil
 		}},
-		{Name: "transfer-kill", About: "leadership goes to a voter that is killed on the way", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "transfer-kill", About: "leadership goes to a voter that is killed on the way", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			target := t.voters(leader)[0]
 			over := make(chan struct{})
 			limit, cancel := context.WithTimeout(ctx, 10*time.Second)
@@ -101,17 +101,17 @@ func links() []Nemesis {
 			case <-over:
 			case <-time.After(time.Duration(t.Random.IntN(20)) * time.Millisecond):
 			}
-			err := down(t.Peer(target))
-			return Harm{What: "killed on the way to lead: " + harness.PeerName(target), Silenced: []int{target}, Running: t.peers(target), Undo: func(context.Context) error {
+			err := killAll(t.Peer(target))
+			return Fault{Description: "killed on the way to lead: " + harness.PeerName(target), Silenced: []int{target}, Running: t.peers(target), Undo: func(context.Context) error {
 				<-over
-				return up(t.Peer(target))
+				return startAll(t.Peer(target))
 			}}, err
 		})},
 	}
 }
 
-// pairs returns all links from the peers in from to the peers in to.
-func pairs(from, to []int) (list [][2]int) {
+// linkPairs returns all links from the peers in from to the peers in to.
+func linkPairs(from, to []int) (list [][2]int) {
 	for _, f := range from {
 		for _, t := range to {
 			if f != t {
@@ -122,9 +122,9 @@ func pairs(from, to []int) (list [][2]int) {
 	return list
 }
 
-// through returns the harm with two more parts. Undo also heals all links. Bit checks the traffic
+// withLinkCheck returns the harm with two more parts. Undo also heals all links. Bit checks the traffic
 // over the given links, added up from now until Undo.
-func (h Harm) through(t *Target, links [][2]int, shows func(harness.Traffic) error) Harm {
+func (h Fault) withLinkCheck(t *Target, links [][2]int, shows func(harness.Traffic) error) Fault {
 	sum := func() (n harness.Traffic, failed error) {
 		for _, p := range links {
 			one, err := t.Links.Traffic(p[0], p[1])
@@ -143,28 +143,28 @@ func (h Harm) through(t *Target, links [][2]int, shows func(harness.Traffic) err
 		since.Bytes, since.Waited = now.Bytes-before.Bytes, now.Waited-before.Waited
 		return errors.Join(failed, err, rest.undo(ctx), t.heal(ctx))
 	}
-	h.Bit = func(context.Context) error { return shows(since) }
+	h.VerifyEffect = func(context.Context) error { return shows(since) }
 	return h
 }
 
-// coreHold is how long the pace of the healthy peers is measured during the fault. coreBefore is
+// majorityPaceWindow is how long the pace of the healthy peers is measured during the fault. baselinePaceWindow is
 // how long it is measured before the fault, and after it.
 const (
-	coreHold   = 10 * time.Second
-	coreBefore = 5 * time.Second
-	coreTerms  = 5 // number of terms that may pass meanwhile
+	majorityPaceWindow = 10 * time.Second
+	baselinePaceWindow = 5 * time.Second
+	maxTermsDuringCut  = 5 // number of terms that may pass meanwhile
 )
 
-// core cuts one direction of every link of a follower. The other peers must answer at least nine
+// cutFollowerOneWay cuts one direction of every link of a follower. The other peers must answer at least nine
 // tenths of their usual number of operations. The usual number is the lower one of those before and
 // after the fault, because the machine may be busy. There must be no series of elections. Only the
 // answers of the other peers count.
-func core(cut func(t *Target, victim, other int)) func(context.Context, *Target) (Harm, error) {
-	return led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+func cutFollowerOneWay(cut func(t *Target, victim, other int)) func(context.Context, *Target) (Fault, error) {
+	return withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 		victim := t.voters(leader)[0]
 		rest := t.peers(victim)
 		pace := func(since time.Duration) float64 {
-			n, done := t.Recorder.OKs(since), 0
+			n, done := t.Recorder.SuccessesByPeer(since), 0
 			for _, i := range rest {
 				done += n[i]
 			}
@@ -184,17 +184,17 @@ func core(cut func(t *Target, victim, other int)) func(context.Context, *Target)
 			select {
 			case <-ctx.Done():
 				return 0, ctx.Err()
-			case <-time.After(coreBefore):
+			case <-time.After(baselinePaceWindow):
 				return pace(begin), nil
 			}
 		}
 		before, err := usual(ctx)
 		if err != nil {
-			return Harm{}, err
+			return Fault{}, err
 		}
 		was, err := term(ctx)
 		if err != nil {
-			return Harm{}, err
+			return Fault{}, err
 		}
 		for _, i := range rest {
 			cut(t, victim, i)
@@ -202,16 +202,16 @@ func core(cut func(t *Target, victim, other int)) func(context.Context, *Target)
 		since := t.Recorder.Now()
 		what := "one way, permanently: " + harness.PeerName(victim)
 		var during float64 // 0 when another fault was caused on top of this one
-		return Harm{What: what, Silenced: []int{victim}, Running: rest,
+		return Fault{Description: what, Silenced: []int{victim}, Running: rest,
 			Check: func(ctx context.Context) error {
 				during = pace(since)
 				is, err := term(ctx)
-				if err == nil && is > was+coreTerms {
+				if err == nil && is > was+maxTermsDuringCut {
 					err = fmt.Errorf("%s: terms went from %d to %d", what, was, is)
 				}
 				return err
 			},
-			After: func(ctx context.Context) error {
+			CheckAfter: func(ctx context.Context) error {
 				if during == 0 {
 					return nil
 				}
@@ -221,6 +221,6 @@ func core(cut func(t *Target, victim, other int)) func(context.Context, *Target)
 				}
 				return err
 			},
-		}.through(t, slices.Concat(pairs([]int{victim}, rest), pairs(rest, []int{victim})), stopped), nil
+		}.withLinkCheck(t, slices.Concat(linkPairs([]int{victim}, rest), linkPairs(rest, []int{victim})), checkTrafficStopped), nil
 	})
 }

@@ -21,15 +21,15 @@ import (
 // Target is the cluster that is attacked.
 type Target struct {
 	*harness.Cluster
-	Operator *client.Client // client that asks any peer
-	Voters   int            // number of voters, which are the first peers; the others are learners
-	Random   *rand.Rand
-	Recorder *history.Recorder // records the operations of operators that a checker needs
-	Unlogged map[int]bool      // peers whose audit logs were removed or damaged
+	Operator      *client.Client // client that asks any peer
+	Voters        int            // number of voters, which are the first peers; the others are learners
+	Random        *rand.Rand
+	Recorder      *history.Recorder // records the operations of operators that a checker needs
+	LostAuditLogs map[int]bool      // peers whose audit logs were removed or damaged
 
 	// Number of places used so far, for a nemesis that has a list of them.
-	struck int
-	taken  struct{ from, at uint64 } // last restore, which removed all changes after from, up to at
+	nextCase    int
+	lastRestore struct{ from, at uint64 } // last restore, which removed all changes after from, up to at
 }
 
 // record makes an operation of an operator until it succeeds, and records each attempt.
@@ -39,7 +39,7 @@ func (t *Target) record(ctx context.Context, f string, do func(context.Context) 
 
 // attempt makes an operation of an operator once, and records it.
 func (t *Target) attempt(ctx context.Context, f string, do func(context.Context) error) (err error) {
-	t.Recorder.Do(history.Op{Workload: Operator, F: f, Peer: history.Anybody}, func(op *history.Op) {
+	t.Recorder.Do(history.Op{Workload: OperatorWorkload, F: f, Peer: history.AnyPeer}, func(op *history.Op) {
 		limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
 		if err = do(limit); err == nil {
@@ -51,12 +51,12 @@ func (t *Target) attempt(ctx context.Context, f string, do func(context.Context)
 	return err
 }
 
-// Operator is the workload name of the operations that nemeses record.
-const Operator = "operator"
+// OperatorWorkload is the workload name of the operations that nemeses record.
+const OperatorWorkload = "operator"
 
-// Harm describes one fault that was caused.
-type Harm struct {
-	What string
+// Fault describes one fault that was caused.
+type Fault struct {
+	Description string
 	// Silenced are peers that must answer no client, from shortly after the beginning until the end
 	// of the fault. The run is invalid if one of them answers. Running are peers that must answer
 	// meanwhile.
@@ -66,37 +66,37 @@ type Harm struct {
 	MayDeny bool
 	// Excused are peers that may answer few requests during the fault.
 	Excused []int
-	// Bit, if set, is called after Undo. An error means that the fault had no effect, and makes the
+	// VerifyEffect, if set, is called after Undo. An error means that the fault had no effect, and makes the
 	// run invalid.
-	Bit func(context.Context) error
+	VerifyEffect func(context.Context) error
 	// Check, if set, is called before Undo. An error is a violation.
 	Check func(context.Context) error
 	// Undo ends the fault.
 	Undo func(context.Context) error
-	// After, if set, is called after the end of the fault, when every peer answers again. An error
+	// CheckAfter, if set, is called after the end of the fault, when every peer answers again. An error
 	// is a violation.
-	After func(context.Context) error
+	CheckAfter func(context.Context) error
 }
 
 // Nemesis causes one kind of fault.
 type Nemesis struct {
 	Name, About string
-	// Do causes the fault. When it returns an error and an Undo, a part of the fault was caused.
-	Do func(context.Context, *Target) (Harm, error)
-	// Hold is the shortest duration of the fault. The default is a few seconds.
-	Hold time.Duration
+	// Inject causes the fault. When it returns an error and an Undo, a part of the fault was caused.
+	Inject func(context.Context, *Target) (Fault, error)
+	// MinDuration is the shortest duration of the fault. The default is a few seconds.
+	MinDuration time.Duration
 	// Faults is the number of faults in a run, however long they take. With 0, the length of the
 	// run decides.
 	Faults int
-	// Terms is by how much Raft's term may grow during one fault. The default is 20.
-	Terms int
+	// TermsPerFault is by how much Raft's term may grow during one fault. The default is 20.
+	TermsPerFault int
 	// Prepare, if set, changes the options of the cluster as the fault requires.
 	Prepare func(*harness.Options)
-	// Privileged means that the nemesis needs root.
-	Privileged bool
-	// Alone means that no other run may share the machine. One process carries the packets and serves
+	// NeedsRoot means that the nemesis needs root.
+	NeedsRoot bool
+	// Exclusive means that no other run may share the machine. One process carries the packets and serves
 	// the disks of all runs. So other runs add to a delay, and stall disks that have no fault.
-	Alone bool
+	Exclusive bool
 	// Workloads are the only workloads that are possible during the fault. nil means all usual
 	// ones.
 	Workloads []string
@@ -104,9 +104,9 @@ type Nemesis struct {
 
 // All returns the nemeses that can be combined with each other.
 func All() []Nemesis {
-	return slices.Concat([]Nemesis{{Name: "none", About: "no fault", Do: func(context.Context, *Target) (Harm, error) {
-		return Harm{What: "nothing"}, nil
-	}}}, partitions(), links(), processes(), operations(), members(), keepers(), disks(), damages(), failpoints(), snapshots(), identities(), hostilities(), stores(), forgeries(), limits(), idlers())
+	return slices.Concat([]Nemesis{{Name: "none", About: "no fault", Inject: func(context.Context, *Target) (Fault, error) {
+		return Fault{Description: "nothing"}, nil
+	}}}, partitionNemeses(), linkNemeses(), processNemeses(), operatorNemeses(), membershipNemeses(), keeperNemeses(), diskNemeses(), fileDamageNemeses(), failpointNemeses(), snapshotNemeses(), identityNemeses(), hostileClientNemeses(), archiveBackendNemeses(), forgeryNemeses(), limitNemeses(), idleClientNemeses())
 }
 
 // Find returns the nemesis with the given name. The name "a+b" means a, with b on top of it. drawn
@@ -114,7 +114,7 @@ func All() []Nemesis {
 // effect, and the combined effect is not known.
 func Find(name string, drawn bool) (Nemesis, error) {
 	first, second, both := strings.Cut(name, "+")
-	for _, n := range slices.Concat(All(), clocks(), clockJumps(), floods(), upgrades(), restores(), formerMembers()) {
+	for _, n := range slices.Concat(All(), clockRateNemeses(), clockJumpNemeses(), floodNemeses(), upgradeNemeses(), restoreNemeses(), formerMemberNemeses()) {
 		if n.Name != first {
 			continue
 		}
@@ -134,8 +134,8 @@ func Find(name string, drawn bool) (Nemesis, error) {
 // cost the cluster its quorum, so no peer has to answer. In a drawn pair, b may have no target, for
 // example no leader. Then only one of the two must have an effect.
 func overlap(a, b Nemesis, drawn bool) Nemesis {
-	return Nemesis{Name: a.Name + "+" + b.Name, About: a.About + "; and " + b.About, Hold: max(a.Hold, b.Hold), Faults: min(a.Faults, b.Faults), Terms: a.terms() + b.terms(), Privileged: a.Privileged || b.Privileged, Workloads: slices.Concat(a.Workloads, b.Workloads),
-		Alone: a.Alone || b.Alone,
+	return Nemesis{Name: a.Name + "+" + b.Name, About: a.About + "; and " + b.About, MinDuration: max(a.MinDuration, b.MinDuration), Faults: min(a.Faults, b.Faults), TermsPerFault: a.terms() + b.terms(), NeedsRoot: a.NeedsRoot || b.NeedsRoot, Workloads: slices.Concat(a.Workloads, b.Workloads),
+		Exclusive: a.Exclusive || b.Exclusive,
 		Prepare: func(o *harness.Options) {
 			for _, n := range []Nemesis{a, b} {
 				if n.Prepare != nil {
@@ -143,23 +143,23 @@ func overlap(a, b Nemesis, drawn bool) Nemesis {
 				}
 			}
 		},
-		Do: func(ctx context.Context, t *Target) (Harm, error) {
-			lower, err := a.Do(ctx, t)
+		Inject: func(ctx context.Context, t *Target) (Fault, error) {
+			lower, err := a.Inject(ctx, t)
 			if err != nil {
 				return lower, err
 			}
 			limit, cancel := context.WithTimeout(ctx, 8*time.Second)
 			defer cancel()
-			upper, err := b.Do(limit, t)
-			both := Harm{What: lower.What + "; " + upper.What,
+			upper, err := b.Inject(limit, t)
+			both := Fault{Description: lower.Description + "; " + upper.Description,
 				Undo: func(ctx context.Context) error {
 					// Both end in parallel, because one may need the end of the other.
 					done := make(chan error)
 					go func() { done <- upper.undo(ctx) }()
 					return errors.Join(lower.undo(ctx), <-done)
 				},
-				Bit:   func(ctx context.Context) error { return errors.Join(lower.bit(ctx), upper.bit(ctx)) },
-				After: func(ctx context.Context) error { return errors.Join(lower.after(ctx), upper.after(ctx)) }}
+				VerifyEffect: func(ctx context.Context) error { return errors.Join(lower.verifyEffect(ctx), upper.verifyEffect(ctx)) },
+				CheckAfter:   func(ctx context.Context) error { return errors.Join(lower.after(ctx), upper.after(ctx)) }}
 			silenced := slices.Concat(lower.Silenced, upper.Silenced)
 			if !drawn {
 				both.Silenced, both.MayDeny = silenced, lower.MayDeny || upper.MayDeny
@@ -167,14 +167,14 @@ func overlap(a, b Nemesis, drawn bool) Nemesis {
 			}
 			both.Excused = silenced
 			if err != nil {
-				both.What = lower.What + "; not done: " + err.Error()
+				both.Description = lower.Description + "; not done: " + err.Error()
 				undo := both.Undo
 				both.Undo = func(ctx context.Context) error { return errors.Join(undo(ctx), t.Revive()) }
 			}
-			both.Bit = func(ctx context.Context) error {
-				first, second := lower.bit(ctx), err
+			both.VerifyEffect = func(ctx context.Context) error {
+				first, second := lower.verifyEffect(ctx), err
 				if second == nil {
-					second = upper.bit(ctx)
+					second = upper.verifyEffect(ctx)
 				}
 				if first == nil || second == nil {
 					return nil
@@ -186,31 +186,31 @@ func overlap(a, b Nemesis, drawn bool) Nemesis {
 }
 
 func (n Nemesis) terms() int {
-	if n.Terms == 0 {
+	if n.TermsPerFault == 0 {
 		return 20
 	}
-	return n.Terms
+	return n.TermsPerFault
 }
 
 // MaxTerms returns by how much the term may grow in a run with the given number of faults. Some
 // growth is allowed without a fault, because the machine may be busy.
 func (n Nemesis) MaxTerms(faults int) uint64 { return uint64((faults + 1) * n.terms()) }
 
-func (h Harm) bit(ctx context.Context) error {
-	if h.Bit == nil {
+func (h Fault) verifyEffect(ctx context.Context) error {
+	if h.VerifyEffect == nil {
 		return nil
 	}
-	return h.Bit(ctx)
+	return h.VerifyEffect(ctx)
 }
 
-func (h Harm) after(ctx context.Context) error {
-	if h.After == nil {
+func (h Fault) after(ctx context.Context) error {
+	if h.CheckAfter == nil {
 		return nil
 	}
-	return h.After(ctx)
+	return h.CheckAfter(ctx)
 }
 
-func (h Harm) undo(ctx context.Context) error {
+func (h Fault) undo(ctx context.Context) error {
 	if h.Undo == nil {
 		return nil
 	}
@@ -239,20 +239,20 @@ func (t *Target) Leader(ctx context.Context) (leader int, err error) {
 	return leader, err
 }
 
-// led returns a function that finds the leader, and then causes a fault with do.
-func led(do func(ctx context.Context, t *Target, leader int) (Harm, error)) func(context.Context, *Target) (Harm, error) {
-	return func(ctx context.Context, t *Target) (Harm, error) {
+// withLeader returns a function that finds the leader, and then causes a fault with do.
+func withLeader(do func(ctx context.Context, t *Target, leader int) (Fault, error)) func(context.Context, *Target) (Fault, error) {
+	return func(ctx context.Context, t *Target) (Fault, error) {
 		leader, err := t.Leader(ctx)
 		if err != nil {
-			return Harm{}, err
+			return Fault{}, err
 		}
 		return do(ctx, t, leader)
 	}
 }
 
-// again returns a fault that repeats do until it is undone, and until do has succeeded least times. If
+// repeatUntilUndone returns a fault that repeats do until it is undone, and until do has succeeded least times. If
 // that takes too long, the fault had no effect.
-func (t *Target) again(what string, least int64, attempt time.Duration, do func(ctx context.Context, i int) bool) Harm {
+func (t *Target) repeatUntilUndone(what string, least int64, attempt time.Duration, do func(ctx context.Context, i int) bool) Fault {
 	run, end := context.WithCancel(context.Background())
 	var wait sync.WaitGroup
 	var done atomic.Int64
@@ -265,7 +265,7 @@ func (t *Target) again(what string, least int64, attempt time.Duration, do func(
 			cancel()
 		}
 	})
-	return Harm{What: what, Bit: func(context.Context) error {
+	return Fault{Description: what, VerifyEffect: func(context.Context) error {
 		if n := done.Load(); n < least {
 			return fmt.Errorf("%s: only %d times", what, n)
 		}
@@ -304,7 +304,7 @@ func (t *Target) peers(but ...int) (list []int) {
 	return list
 }
 
-func names(list []int) (s []string) {
+func peerNames(list []int) (s []string) {
 	for _, i := range list {
 		s = append(s, harness.PeerName(i))
 	}

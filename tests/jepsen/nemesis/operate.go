@@ -11,31 +11,31 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// operations are actions of operators, under load.
-func operations() []Nemesis {
+// operatorNemeses are actions of operators, under load.
+func operatorNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "transfer-storm", About: "leadership is handed around without a pause", Terms: 400, Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "transfer-storm", About: "leadership is handed around without a pause", TermsPerFault: 400, Inject: func(_ context.Context, t *Target) (Fault, error) {
 			order := t.Random.Perm(64)
-			return t.again("leadership is handed around", 3, 2*time.Second, func(ctx context.Context, i int) bool {
+			return t.repeatUntilUndone("leadership is handed around", 3, 2*time.Second, func(ctx context.Context, i int) bool {
 				return t.Operator.TransferLeadership(ctx, harness.PeerName(order[i%len(order)]%t.Voters)) == nil
 			}), nil
 		}},
-		{Name: "rotation", About: "keys are rotated while a follower is dead", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "rotation", About: "keys are rotated while a follower is dead", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			victim := t.voters(leader)[0]
-			if err := down(t.Peer(victim)); err != nil {
-				return Harm{}, err
+			if err := killAll(t.Peer(victim)); err != nil {
+				return Fault{}, err
 			}
 			err := harness.Poll(ctx, func() error {
 				limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 				defer cancel()
 				return t.Operator.RotateKeys(limit)
 			})
-			return Harm{What: "rotated without " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: func(context.Context) error { return up(t.Peer(victim)) }}, err
+			return Fault{Description: "rotated without " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: func(context.Context) error { return startAll(t.Peer(victim)) }}, err
 		})},
-		{Name: "rotate", About: "keys are rotated again and again", Hold: 8 * time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
-			return t.rotating(), nil
+		{Name: "rotate", About: "keys are rotated again and again", MinDuration: 8 * time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
+			return t.rotateKeysRepeatedly(), nil
 		}},
-		{Name: "rekey", About: "a new root key and new shares, while the leader is killed", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "rekey", About: "a new root key and new shares, while the leader is killed", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			var wait sync.WaitGroup
 			var failed error
 			id := newID(t)
@@ -48,11 +48,11 @@ func operations() []Nemesis {
 					return t.Operator.Rekey(limit, types.RekeyRequest{ID: id, Force: true})
 				})
 			})
-			if err := down(t.Peer(leader)); err != nil {
-				return Harm{}, err
+			if err := killAll(t.Peer(leader)); err != nil {
+				return Fault{}, err
 			}
-			return Harm{What: "killed: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error {
-					err := up(t.Peer(leader))
+			return Fault{Description: "killed: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error {
+					err := startAll(t.Peer(leader))
 					wait.Wait()
 					if err == nil {
 						err = failed
@@ -62,13 +62,13 @@ func operations() []Nemesis {
 
 				nil
 		})},
-		{Name: "seal", About: "an operator seals the cluster, with a follower cut off, and unseals it", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "seal", About: "an operator seals the cluster, with a follower cut off, and unseals it", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			victim := t.voters(leader)[0]
 			t.Links.Partition([]int{victim}, t.peers(victim))
 			if err := t.record(ctx, "seal", func(ctx context.Context) error { return t.Operator.Seal(ctx, "") }); err != nil {
-				return Harm{}, errors.Join(err, t.heal(ctx))
+				return Fault{}, errors.Join(err, t.heal(ctx))
 			}
-			return Harm{What: "sealed, with " + harness.PeerName(victim) + " cut off", Silenced: t.peers(), Undo: func(ctx context.Context) error {
+			return Fault{Description: "sealed, with " + harness.PeerName(victim) + " cut off", Silenced: t.peers(), Undo: func(ctx context.Context) error {
 					if err := t.heal(ctx); err != nil {
 						return err
 					}
@@ -80,10 +80,10 @@ func operations() []Nemesis {
 	}
 }
 
-// rotating rotates keys again and again. After each rotation it leaves time for the records that
+// rotateKeysRepeatedly rotates keys again and again. After each rotation it leaves time for the records that
 // must be encrypted again.
-func (t *Target) rotating() Harm {
-	return t.again("keys are rotated", 1, 5*time.Second, func(ctx context.Context, _ int) bool {
+func (t *Target) rotateKeysRepeatedly() Fault {
+	return t.repeatUntilUndone("keys are rotated", 1, 5*time.Second, func(ctx context.Context, _ int) bool {
 		if t.Operator.RotateKeys(ctx) != nil {
 			return false
 		}

@@ -16,21 +16,21 @@ func (t *Target) heal(context.Context) error {
 	return t.Links.Err()
 }
 
-// partitions cut links between peers. Clients can always reach every peer.
-func partitions() []Nemesis {
+// partitionNemeses cut links between peers. Clients can always reach every peer.
+func partitionNemeses() []Nemesis {
 	learners := func(t *Target) []int { return t.peers(t.voters()...) }
 	return []Nemesis{
-		{Name: "partition-leader", About: "the leader is cut off from everybody", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "partition-leader", About: "the leader is cut off from everybody", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			rest := t.peers(leader)
 			t.Links.Partition([]int{leader}, rest)
-			return Harm{What: "cut off: " + harness.PeerName(leader), Silenced: []int{leader}, Running: rest, Undo: t.heal}, nil
+			return Fault{Description: "cut off: " + harness.PeerName(leader), Silenced: []int{leader}, Running: rest, Undo: t.heal}, nil
 		})},
-		{Name: "partition-leader-learner", About: "the leader and the learners are cut off from the other voters", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "partition-leader-learner", About: "the leader and the learners are cut off from the other voters", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			old, rest := append(learners(t), leader), t.voters(leader)
 			t.Links.Partition(old, rest)
-			return Harm{What: fmt.Sprintf("%v from %v", names(old), names(rest)), Silenced: old, Running: rest, Undo: t.heal}, nil
+			return Fault{Description: fmt.Sprintf("%v from %v", peerNames(old), peerNames(rest)), Silenced: old, Running: rest, Undo: t.heal}, nil
 		})},
-		{Name: "partition-halves", About: "a majority of the voters on one side, the rest on the other, the learners anywhere", Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "partition-halves", About: "a majority of the voters on one side, the rest on the other, the learners anywhere", Inject: func(_ context.Context, t *Target) (Fault, error) {
 			v := t.voters()
 			many, few := slices.Clone(v[:t.Voters/2+1]), slices.Clone(v[t.Voters/2+1:])
 			for _, l := range learners(t) {
@@ -41,18 +41,18 @@ func partitions() []Nemesis {
 				}
 			}
 			t.Links.Partition(many, few)
-			return Harm{What: fmt.Sprintf("%v from %v", names(few), names(many)), Silenced: few, Running: many, Undo: t.heal}, nil
+			return Fault{Description: fmt.Sprintf("%v from %v", peerNames(few), peerNames(many)), Silenced: few, Running: many, Undo: t.heal}, nil
 		}},
-		{Name: "partition-bridge", About: "one follower hears all, the others only it: each sees a majority", Do: led(func(_ context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "partition-bridge", About: "one follower hears all, the others only it: each sees a majority", Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
 			middle := t.voters(leader)[0] // a follower, because followers send little to each other
 			for _, a := range t.peers(middle) {
 				for _, b := range t.peers(middle, a) {
 					t.Links.Cut(a, b)
 				}
 			}
-			return Harm{What: "all hear " + harness.PeerName(middle) + " alone"}.through(t, pairs(t.peers(), t.peers()), stopped), nil
+			return Fault{Description: "all hear " + harness.PeerName(middle) + " alone"}.withLinkCheck(t, linkPairs(t.peers(), t.peers()), checkTrafficStopped), nil
 		})},
-		{Name: "partition-ring", About: "each voter hears a majority, and no two the same one", Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "partition-ring", About: "each voter hears a majority, and no two the same one", Inject: func(_ context.Context, t *Target) (Fault, error) {
 			v := t.voters()
 			for i, a := range v {
 				for j, b := range v {
@@ -62,11 +62,11 @@ func partitions() []Nemesis {
 					}
 				}
 			}
-			return Harm{What: fmt.Sprintf("round %v, one way", names(v))}.through(t, pairs(v, v), stopped), nil
+			return Fault{Description: fmt.Sprintf("round %v, one way", peerNames(v))}.withLinkCheck(t, linkPairs(v, v), checkTrafficStopped), nil
 		}},
-		{Name: "partition-deaf-leader", About: "the leader sends, and hears nobody", Do: oneWay(func(t *Target, leader, other int) { t.Links.Cut(other, leader) })},
-		{Name: "partition-mute-leader", About: "the leader hears, and cannot send", Do: oneWay(func(t *Target, leader, other int) { t.Links.Cut(leader, other) })},
-		{Name: "partition-flapping", About: "the links of one voter come and go", Hold: 6 * time.Second, Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "partition-deaf-leader", About: "the leader sends, and hears nobody", Inject: cutLeaderOneWay(func(t *Target, leader, other int) { t.Links.Cut(other, leader) })},
+		{Name: "partition-mute-leader", About: "the leader hears, and cannot send", Inject: cutLeaderOneWay(func(t *Target, leader, other int) { t.Links.Cut(leader, other) })},
+		{Name: "partition-flapping", About: "the links of one voter come and go", MinDuration: 6 * time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
 			victim := t.voters()[0]
 			pauses := make([]time.Duration, 64)
 			for i := range pauses {
@@ -88,34 +88,34 @@ func partitions() []Nemesis {
 					}
 				}
 			})
-			return Harm{What: "the links of " + harness.PeerName(victim), Running: t.peers(victim), Undo: func(ctx context.Context) error {
+			return Fault{Description: "the links of " + harness.PeerName(victim), Running: t.peers(victim), Undo: func(ctx context.Context) error {
 				close(done)
 				wait.Wait()
 				return nil
-			}}.through(t, pairs([]int{victim}, t.peers()), stopped), nil
+			}}.withLinkCheck(t, linkPairs([]int{victim}, t.peers()), checkTrafficStopped), nil
 		}},
 	}
 }
 
-// stopped returns an error when a cut link had nothing to stop.
-func stopped(n harness.Traffic) error {
+// checkTrafficStopped returns an error when a cut link had nothing to stop.
+func checkTrafficStopped(n harness.Traffic) error {
 	if n.Stopped == 0 {
 		return errors.New("nothing was on its way over a link that was cut")
 	}
 	return nil
 }
 
-// oneWay cuts one direction of every link of the leader. For a while, the leader still seems to
+// cutLeaderOneWay cuts one direction of every link of the leader. For a while, the leader still seems to
 // lead, to each peer that hears it.
-func oneWay(cut func(t *Target, leader, other int)) func(context.Context, *Target) (Harm, error) {
-	return func(ctx context.Context, t *Target) (Harm, error) {
+func cutLeaderOneWay(cut func(t *Target, leader, other int)) func(context.Context, *Target) (Fault, error) {
+	return func(ctx context.Context, t *Target) (Fault, error) {
 		leader, err := t.Leader(ctx)
 		if err != nil {
-			return Harm{}, err
+			return Fault{}, err
 		}
 		for _, i := range t.peers(leader) {
 			cut(t, leader, i)
 		}
-		return Harm{What: harness.PeerName(leader), Silenced: []int{leader}, Running: t.voters(leader), Undo: t.heal}, nil
+		return Fault{Description: harness.PeerName(leader), Silenced: []int{leader}, Running: t.voters(leader), Undo: t.heal}, nil
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// down kills the processes that run. Another fault may have stopped some of them already.
-func down(list ...*process.Child) (failed error) {
+// killAll kills the processes that run. Another fault may have stopped some of them already.
+func killAll(list ...*process.Child) (failed error) {
 	for _, p := range list {
 		if err := p.Kill(); !errors.Is(err, process.ErrNotRunning) {
 			failed = errors.Join(failed, err)
@@ -20,12 +20,12 @@ func down(list ...*process.Child) (failed error) {
 	return failed
 }
 
-// up makes all processes run, and thaws frozen ones. A process that was told to end may still wait
+// startAll makes all processes run, and thaws frozen ones. A process that was told to end may still wait
 // for a disk that hung. It must end first.
-func up(list ...*process.Child) (failed error) {
-	runs := func(p *process.Child) bool { _, _, runs := p.Running(); return runs }
+func startAll(list ...*process.Child) (failed error) {
+	runs := func(p *process.Child) bool { _, _, runs := p.PID(); return runs }
 	for _, p := range list {
-		if p.Ending() {
+		if p.IsStopping() {
 			if err := p.Kill(); err != nil && runs(p) {
 				failed = errors.Join(failed, err)
 				continue
@@ -44,43 +44,43 @@ func up(list ...*process.Child) (failed error) {
 // peers, and others may still be about to end.
 func (t *Target) Revive() (failed error) {
 	for i := range t.Peers() {
-		failed = errors.Join(failed, up(t.Peer(i)))
+		failed = errors.Join(failed, startAll(t.Peer(i)))
 	}
 	return failed
 }
 
-// processes are faults that kill or freeze peers.
-func processes() []Nemesis {
-	kill := func(t *Target, victims ...int) (Harm, error) {
+// processNemeses are faults that kill or freeze peers.
+func processNemeses() []Nemesis {
+	kill := func(t *Target, victims ...int) (Fault, error) {
 		for _, i := range victims {
-			if err := down(t.Peer(i)); err != nil {
-				return Harm{}, err
+			if err := killAll(t.Peer(i)); err != nil {
+				return Fault{}, err
 			}
 		}
 		running := t.peers(victims...)
 		if len(victims) > 1 {
 			running = nil // there is no quorum
 		}
-		return Harm{What: fmt.Sprintf("killed: %v", names(victims)), Silenced: victims, Running: running, Undo: func(context.Context) error {
+		return Fault{Description: fmt.Sprintf("killed: %v", peerNames(victims)), Silenced: victims, Running: running, Undo: func(context.Context) error {
 				var failed error
 				for _, i := range victims {
-					failed = errors.Join(failed, up(t.Peer(i)))
+					failed = errors.Join(failed, startAll(t.Peer(i)))
 				}
 				return failed
 			}},
 
 			nil
 	}
-	freeze := func(hold time.Duration) func(ctx context.Context, t *Target) (Harm, error) {
-		return func(ctx context.Context, t *Target) (Harm, error) {
+	freeze := func(hold time.Duration) func(ctx context.Context, t *Target) (Fault, error) {
+		return func(ctx context.Context, t *Target) (Fault, error) {
 			leader, err := t.Leader(ctx)
 			if err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
 			if err := t.Peer(leader).Freeze(); err != nil {
-				return Harm{}, err
+				return Fault{}, err
 			}
-			h := Harm{What: "frozen: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error { return up(t.Peer(leader)) }}
+			h := Fault{Description: "frozen: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error { return startAll(t.Peer(leader)) }}
 			if hold < time.Second {
 				h.Silenced, h.Running = nil, nil
 			}
@@ -88,24 +88,24 @@ func processes() []Nemesis {
 		}
 	}
 	return []Nemesis{
-		{Name: "kill-leader", About: "SIGKILL of the leader", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "kill-leader", About: "SIGKILL of the leader", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			return kill(t, leader)
 		})},
-		{Name: "kill-one", About: "SIGKILL of any peer", Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "kill-one", About: "SIGKILL of any peer", Inject: func(_ context.Context, t *Target) (Fault, error) {
 			return kill(t, t.Random.IntN(t.Peers()))
 		}},
-		{Name: "kill-majority", About: "SIGKILL of a majority of the voters", Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "kill-majority", About: "SIGKILL of a majority of the voters", Inject: func(_ context.Context, t *Target) (Fault, error) {
 			return kill(t, t.voters()[:t.Voters/2+1]...)
 		}},
-		{Name: "kill-all", About: "SIGKILL of all peers", Do: func(_ context.Context, t *Target) (Harm, error) {
+		{Name: "kill-all", About: "SIGKILL of all peers", Inject: func(_ context.Context, t *Target) (Fault, error) {
 			return kill(t, t.peers()...)
 		}},
-		{Name: "freeze-leader", About: "SIGSTOP of the leader until another has led for a while", Hold: 5 * time.Second, Do: freeze(5 * time.Second)},
-		{Name: "freeze-shortly", About: "SIGSTOP of the leader for about an election timeout", Hold: 600 * time.Millisecond, Do: freeze(600 * time.Millisecond)},
-		{Name: "freeze-asked", About: "SIGSTOP of a follower with requests in its sockets, which clients are refused elsewhere meanwhile", Do: led(freezeAsked)},
-		{Name: "freeze-follower", About: "SIGSTOP of a follower", Do: led(func(ctx context.Context, t *Target, leader int) (Harm, error) {
+		{Name: "freeze-leader", About: "SIGSTOP of the leader until another has led for a while", MinDuration: 5 * time.Second, Inject: freeze(5 * time.Second)},
+		{Name: "freeze-shortly", About: "SIGSTOP of the leader for about an election timeout", MinDuration: 600 * time.Millisecond, Inject: freeze(600 * time.Millisecond)},
+		{Name: "freeze-asked", About: "SIGSTOP of a follower with requests in its sockets, which clients are refused elsewhere meanwhile", Inject: withLeader(freezeWithPendingRequests)},
+		{Name: "freeze-follower", About: "SIGSTOP of a follower", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
 			victim := t.voters(leader)[0]
-			return Harm{What: "frozen: " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: func(context.Context) error { return up(t.Peer(victim)) }}, t.Peer(victim).Freeze()
+			return Fault{Description: "frozen: " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim), Undo: func(context.Context) error { return startAll(t.Peer(victim)) }}, t.Peer(victim).Freeze()
 		})},
 	}
 }

@@ -15,50 +15,50 @@ import (
 )
 
 const (
-	// loss is the smallest number of log entries that a restore takes back.
-	loss = 150
-	// underway is the latest time after the confirmation of a restore at which the leader is
+	// minRolledBackEntries is the smallest number of log entries that a restore takes back.
+	minRolledBackEntries = 150
+	// maxKillDelay is the latest time after the confirmation of a restore at which the leader is
 	// killed. A restore takes about as long.
-	underway = 400 * time.Millisecond
-	// patience is how long an operator waits for a restore before the next attempt.
-	patience = 15 * time.Second
+	maxKillDelay = 400 * time.Millisecond
+	// restoreTimeout is how long an operator waits for a restore before the next attempt.
+	restoreTimeout = 15 * time.Second
 )
 
-// restores return the whole cluster to a state in the archive, under load. They are not for soaks,
+// restoreNemeses return the whole cluster to a state in the archive, under load. They are not for soaks,
 // because the data of the usual workloads would be lost.
-func restores() []Nemesis {
+func restoreNemeses() []Nemesis {
 	archived := func(o *harness.Options) {
 		o.Args = append(o.Args, "--archive", "file://"+filepath.Join(o.Dir, "archive"))
 	}
 	workloads := []string{"restored"}
 	return []Nemesis{
 		{Name: "restore-live", About: "the running cluster is restored from the archive", Workloads: workloads, Prepare: archived,
-			Do: func(ctx context.Context, t *Target) (Harm, error) {
-				plan, err := t.plan(ctx)
+			Inject: func(ctx context.Context, t *Target) (Fault, error) {
+				plan, err := t.planRestore(ctx)
 				if err != nil {
-					return Harm{}, err
+					return Fault{}, err
 				}
 				done, err := t.restore(ctx, t.Operator, plan)
-				return Harm{What: fmt.Sprintf("restored to %d at %d", plan.Index, done.RestoredAt), Running: t.peers(), Check: t.once(done)}, err
+				return Fault{Description: fmt.Sprintf("restored to %d at %d", plan.Index, done.RestoredAt), Running: t.peers(), Check: t.checkRestoreIdempotent(done)}, err
 			}},
-		{Name: "restore-live-kill", About: "the running cluster is restored from the archive, and its leader killed meanwhile", Workloads: workloads, Prepare: archived, Do: restoreKilled},
+		{Name: "restore-live-kill", About: "the running cluster is restored from the archive, and its leader killed meanwhile", Workloads: workloads, Prepare: archived, Inject: killLeaderDuringRestore},
 	}
 }
 
-// restoreKilled kills the leader at a random moment of a restore. The leader may be the peer that
+// killLeaderDuringRestore kills the leader at a random moment of a restore. The leader may be the peer that
 // restores. The other peers complete the restore.
-func restoreKilled(ctx context.Context, t *Target) (Harm, error) {
-	plan, err := t.plan(ctx)
+func killLeaderDuringRestore(ctx context.Context, t *Target) (Fault, error) {
+	plan, err := t.planRestore(ctx)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	leader, err := t.Leader(ctx)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
-	first, closing, err := t.Client(ctx, harness.Superuser, t.voters()[0])
+	first, closing, err := t.Client(ctx, harness.SuperuserPath, t.voters()[0])
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	defer closing()
 	var done types.RestorePlan
@@ -68,27 +68,27 @@ func restoreKilled(ctx context.Context, t *Target) (Harm, error) {
 		done, err = t.restore(ctx, first, plan)
 		over <- err
 	}()
-	after := time.Duration(t.Random.Int64N(int64(underway)))
+	after := time.Duration(t.Random.Int64N(int64(maxKillDelay)))
 	time.Sleep(after)
 	when := "under way"
 	if len(over) > 0 {
 		when = "over"
 	}
-	killed := down(t.Peer(leader))
+	killed := killAll(t.Peer(leader))
 	err = errors.Join(<-over, killed)
-	return Harm{What: fmt.Sprintf("restored to %d at %d; killed %s after the confirmation, when it was %s: %s", plan.Index, done.RestoredAt, after.Round(time.Millisecond), when, harness.PeerName(leader)),
-		Silenced: []int{leader}, Running: t.peers(leader), Check: t.once(done), Undo: func(context.Context) error { return up(t.Peer(leader)) }}, err
+	return Fault{Description: fmt.Sprintf("restored to %d at %d; killed %s after the confirmation, when it was %s: %s", plan.Index, done.RestoredAt, after.Round(time.Millisecond), when, harness.PeerName(leader)),
+		Silenced: []int{leader}, Running: t.peers(leader), Check: t.checkRestoreIdempotent(done), Undo: func(context.Context) error { return startAll(t.Peer(leader)) }}, err
 }
 
-// plan plans a restore to an index that clients had reached some time ago. In one of three cases,
+// planRestore plans a restore to an index that clients had reached some time ago. In one of three cases,
 // it chooses an index that an earlier restore has taken back.
-func (t *Target) plan(ctx context.Context) (plan types.RestorePlan, err error) {
+func (t *Target) planRestore(ctx context.Context) (plan types.RestorePlan, err error) {
 	then, _, err := t.applied(ctx)
 	if err != nil {
 		return plan, err
 	}
-	if t.taken.at > 0 && t.Random.IntN(3) == 0 {
-		then = t.taken.from + t.Random.Uint64N(t.taken.at-t.taken.from)
+	if t.lastRestore.at > 0 && t.Random.IntN(3) == 0 {
+		then = t.lastRestore.from + t.Random.Uint64N(t.lastRestore.at-t.lastRestore.from)
 	}
 	err = harness.Poll(ctx, func() error {
 		switch now, shipped, err := t.applied(ctx); {
@@ -96,7 +96,7 @@ func (t *Target) plan(ctx context.Context) (plan types.RestorePlan, err error) {
 			return err
 		case shipped < then:
 			return fmt.Errorf("the archive goes to index %d, not to %d", shipped, then)
-		case now < then+loss:
+		case now < then+minRolledBackEntries:
 			return fmt.Errorf("clients are at index %d, and a restore is to go back to %d", now, then)
 		}
 		return nil
@@ -122,7 +122,7 @@ func (t *Target) applied(ctx context.Context) (index, shipped uint64, err error)
 	for _, p := range s.Peers {
 		index = max(index, p.AppliedIndex)
 		if p.Archive != nil {
-			shipped = max(shipped, p.Archive.Shipped)
+			shipped = max(shipped, p.Archive.ShippedIndex)
 		}
 	}
 	return index, shipped, nil
@@ -132,10 +132,10 @@ func (t *Target) applied(ctx context.Context) (index, shipped uint64, err error)
 // first attempt asks one peer, which may be killed. Later attempts ask any peer.
 func (t *Target) restore(ctx context.Context, ask *client.Client, plan types.RestorePlan) (done types.RestorePlan, err error) {
 	limit := 5 * time.Second
-	t.Recorder.Do(history.Op{Workload: Operator, F: "restore", Peer: history.Anybody, In: strconv.FormatUint(plan.Index, 10)}, func(op *history.Op) {
+	t.Recorder.Do(history.Op{Workload: OperatorWorkload, F: "restore", Peer: history.AnyPeer, In: strconv.FormatUint(plan.Index, 10)}, func(op *history.Op) {
 		err = harness.Poll(ctx, func() (err error) {
-			done, err = confirm(ctx, ask, plan, limit)
-			ask, limit = t.Operator, patience
+			done, err = confirmRestore(ctx, ask, plan, limit)
+			ask, limit = t.Operator, restoreTimeout
 			return err
 		})
 		if err != nil {
@@ -143,25 +143,25 @@ func (t *Target) restore(ctx context.Context, ask *client.Client, plan types.Res
 			return
 		}
 		op.Outcome, op.Index = history.OK, done.RestoredAt
-		t.taken.from, t.taken.at = plan.Index, done.RestoredAt
+		t.lastRestore.from, t.lastRestore.at = plan.Index, done.RestoredAt
 	})
 	return done, err
 }
 
-func confirm(ctx context.Context, ask *client.Client, plan types.RestorePlan, limit time.Duration) (types.RestorePlan, error) {
+func confirmRestore(ctx context.Context, ask *client.Client, plan types.RestorePlan, limit time.Duration) (types.RestorePlan, error) {
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	return ask.RestoreArchive(limited, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 }
 
-// once returns a check that repeats the confirmation, as after a lost answer. The second
+// checkRestoreIdempotent returns a check that repeats the confirmation, as after a lost answer. The second
 // confirmation must change nothing.
-func (t *Target) once(done types.RestorePlan) func(context.Context) error {
+func (t *Target) checkRestoreIdempotent(done types.RestorePlan) func(context.Context) error {
 	return func(ctx context.Context) error {
 		limit, cancel := context.WithTimeout(ctx, 30*time.Second)
 		defer cancel()
 		return harness.Poll(limit, func() error {
-			again, err := confirm(limit, t.Operator, done, patience)
+			again, err := confirmRestore(limit, t.Operator, done, restoreTimeout)
 			if err == nil && again.RestoredAt != done.RestoredAt {
 				cancel()
 				err = fmt.Errorf("restored at index %d, and under the same code again at %d", done.RestoredAt, again.RestoredAt)

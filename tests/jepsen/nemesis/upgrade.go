@@ -12,34 +12,34 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// upgrades replace the previous version by this one, once in a run. They are not for soaks, where
+// upgradeNemeses replace the previous version by this one, once in a run. They are not for soaks, where
 // other nemeses need features that the previous version lacks.
-func upgrades() []Nemesis {
-	return []Nemesis{{Name: "upgrade", About: "peers and Keepers of the version before are replaced one by one by this version, each version leading the other", Faults: 1, Do: upgrade,
+func upgradeNemeses() []Nemesis {
+	return []Nemesis{{Name: "upgrade", About: "peers and Keepers of the version before are replaced one by one by this version, each version leading the other", Faults: 1, Inject: upgrade,
 		Prepare: func(o *harness.Options) {
-			o.Versions = map[string]string{}
+			o.BinariesByProcess = map[string]string{}
 			for i := range o.Voters + o.Learners {
-				o.Versions[harness.PeerName(i)] = filepath.Join(o.Binaries, "previous")
+				o.BinariesByProcess[harness.PeerName(i)] = filepath.Join(o.Binaries, "previous")
 			}
 			for i := range o.Keepers {
-				o.Versions[harness.KeeperName(i)] = filepath.Join(o.Binaries, "previous")
+				o.BinariesByProcess[harness.KeeperName(i)] = filepath.Join(o.Binaries, "previous")
 			}
 		}}}
 }
 
 // upgrade returns once the cluster uses the newest format level. The cluster cannot use it before
 // all peers are upgraded.
-func upgrade(ctx context.Context, t *Target) (Harm, error) {
+func upgrade(ctx context.Context, t *Target) (Fault, error) {
 	begun, err := t.Operator.Status(ctx)
 	if err != nil {
-		return Harm{}, err
+		return Fault{}, err
 	}
 	for i := range t.Peers() {
-		if err := replace(t.Peer(i)); err != nil {
-			return Harm{}, err
+		if err := upgradeProcess(t.Peer(i)); err != nil {
+			return Fault{}, err
 		}
-		if err := t.serving(ctx); err != nil {
-			return Harm{}, err
+		if err := t.awaitServing(ctx); err != nil {
+			return Fault{}, err
 		}
 		// Each new peer leads the old ones. Then the last old voter leads the new ones.
 		leader := i
@@ -47,37 +47,37 @@ func upgrade(ctx context.Context, t *Target) (Harm, error) {
 			leader = t.Voters - 1
 		}
 		if leader < t.Voters {
-			if err := t.leads(ctx, leader); err != nil {
-				return Harm{}, err
+			if err := t.makeLeader(ctx, leader); err != nil {
+				return Fault{}, err
 			}
 		}
 		s, err := t.Operator.Status(ctx)
 		if err != nil {
-			return Harm{}, err
+			return Fault{}, err
 		}
-		if i < t.Peers()-1 && s.Level != begun.Level {
-			return Harm{}, fmt.Errorf("the format level is %d, with %s not upgraded", s.Level, harness.PeerName(t.Peers()-1))
+		if i < t.Peers()-1 && s.FormatLevel != begun.FormatLevel {
+			return Fault{}, fmt.Errorf("the format level is %d, with %s not upgraded", s.FormatLevel, harness.PeerName(t.Peers()-1))
 		}
 	}
 	for i := range t.Keepers() {
-		if err := replace(t.Keeper(i)); err != nil {
-			return Harm{}, err
+		if err := upgradeProcess(t.Keeper(i)); err != nil {
+			return Fault{}, err
 		}
-		if err := t.shared(ctx); err != nil {
-			return Harm{}, err
+		if err := t.awaitKeeperShares(ctx); err != nil {
+			return Fault{}, err
 		}
 	}
-	return Harm{What: fmt.Sprintf("all upgraded, from format level %d", begun.Level), Running: t.peers()}, harness.Poll(ctx, func() error {
+	return Fault{Description: fmt.Sprintf("all upgraded, from format level %d", begun.FormatLevel), Running: t.peers()}, harness.Poll(ctx, func() error {
 		s, err := t.Operator.Status(ctx)
-		if err == nil && s.Level != fsm.Level {
-			err = fmt.Errorf("all are upgraded, and the format level is %d", s.Level)
+		if err == nil && s.FormatLevel != fsm.Level {
+			err = fmt.Errorf("all are upgraded, and the format level is %d", s.FormatLevel)
 		}
 		return err
 	})
 }
 
-// replace stops a process of the previous version, and starts this version.
-func replace(p *process.Child) error {
+// upgradeProcess stops a process of the previous version, and starts this version.
+func upgradeProcess(p *process.Child) error {
 	if err := p.Stop(nil); err != nil {
 		return err
 	}
@@ -85,8 +85,8 @@ func replace(p *process.Child) error {
 	return p.Start()
 }
 
-// serving waits until all peers serve.
-func (t *Target) serving(ctx context.Context) error {
+// awaitServing waits until all peers serve.
+func (t *Target) awaitServing(ctx context.Context) error {
 	return harness.Poll(ctx, func() error {
 		limit, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
@@ -103,8 +103,8 @@ func (t *Target) serving(ctx context.Context) error {
 	})
 }
 
-// leads makes the given voter the leader.
-func (t *Target) leads(ctx context.Context, want int) error {
+// makeLeader makes the given voter the leader.
+func (t *Target) makeLeader(ctx context.Context, want int) error {
 	return harness.Poll(ctx, func() error {
 		leader, err := t.Leader(ctx)
 		if err != nil || leader == want {
@@ -116,8 +116,8 @@ func (t *Target) leads(ctx context.Context, want int) error {
 	})
 }
 
-// shared waits until all Keepers have their shares.
-func (t *Target) shared(ctx context.Context) error {
+// awaitKeeperShares waits until all Keepers have their shares.
+func (t *Target) awaitKeeperShares(ctx context.Context) error {
 	return harness.Poll(ctx, func() error {
 		s, err := t.Operator.Status(ctx)
 		if err != nil {

@@ -35,7 +35,7 @@ type chart struct {
 // background.
 func (r *Run) charts() (list []chart) {
 	slots := int(r.Length/slot) + 1
-	for peer := history.Anybody; peer < r.Peers; peer++ {
+	for peer := history.AnyPeer; peer < r.Peers; peer++ {
 		ok, bad := make([]float64, slots), make([]float64, slots)
 		latencies := make([][]time.Duration, slots)
 		for _, op := range r.Ops {
@@ -58,7 +58,7 @@ func (r *Run) charts() (list []chart) {
 			}
 		}
 		title := "clients that ask any peer"
-		if peer != history.Anybody {
+		if peer != history.AnyPeer {
 			title = fmt.Sprintf("clients of nexus-%d alone", peer+1)
 		}
 		list = append(list, chart{title, r.draw(ok, bad, slow)})

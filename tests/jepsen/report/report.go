@@ -83,7 +83,7 @@ func (r *Run) Decide() {
 		switch op.Outcome {
 		case history.OK:
 			r.OK++
-			if op.Peer == history.Anybody && !op.Final {
+			if op.Peer == history.AnyPeer && !op.Final {
 				answers = append(answers, op.Return)
 			}
 		case history.Failed:

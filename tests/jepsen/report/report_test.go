@@ -19,7 +19,7 @@ func TestGaps(t *testing.T) {
 		{Begin: 30 * time.Second, Recovered: 34 * time.Second},
 	}}
 	for _, at := range []time.Duration{1, 9, 12, 19, 25, 40} {
-		r.Ops = append(r.Ops, history.Op{Peer: history.Anybody, Outcome: history.OK, Return: at * time.Second})
+		r.Ops = append(r.Ops, history.Op{Peer: history.AnyPeer, Outcome: history.OK, Return: at * time.Second})
 	}
 	r.Ops = append(r.Ops, history.Op{Peer: 0, Outcome: history.OK, Return: 15 * time.Second})
 	r.Lags = []Lag{{At: 5 * time.Second, Behind: time.Second}, {At: 15 * time.Second, Behind: 3 * time.Second}, {At: 32 * time.Second, Behind: 2 * time.Second}}

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	accounts = 5
-	deposit  = 100 // money in each account at the beginning
+	accounts       = 5
+	initialBalance = 100 // money in each account at the beginning
 )
 
 func account(i int) string { return fmt.Sprintf("bank/%d", i) }
@@ -43,7 +43,7 @@ func put(i, amount int, v secret.Version) types.Operation {
 }
 
 // versions returns the versions that a transaction has made.
-func versions(answer types.TransactAnswer) string {
+func versions(answer types.TransactResponse) string {
 	var list []string
 	for _, o := range answer.Operations {
 		list = append(list, strconv.Itoa(int(o.Version)))
@@ -62,8 +62,8 @@ func firstError(errs []error) error {
 	return nil
 }
 
-// errMoved: another process moved money between two reads of all accounts.
-var errMoved = secret.Errorf(secret.CodeConflict, "the accounts did not stand still")
+// errBalancesChanged: another process moved money between two reads of all accounts.
+var errBalancesChanged = secret.Errorf(secret.CodeConflict, "the accounts did not stand still")
 
 // Bank moves money between secrets. Its transactions expect the versions of both secrets.
 //
@@ -101,18 +101,18 @@ func Bank() Workload {
 					op.Out = strings.Join(out, ",")
 					return nil
 				case try == 3 && !p.Final:
-					return errMoved
+					return errBalancesChanged
 				}
 			}
 		})
 	}
 	return Workload{Name: "bank", PerPeer: 1, Kinds: []string{"read", "transfer"}, Final: "read",
-		Check: []check.Checker{check.Bank(accounts, accounts*deposit)},
+		Check: []check.Checker{check.Bank(accounts, accounts*initialBalance)},
 		Setup: func(ctx context.Context, p *Process) error {
 			op := p.do(ctx, history.Op{F: "setup"}, func(ctx context.Context, op *history.Op) error {
 				var all []types.Operation
 				for i := range accounts {
-					all = append(all, put(i, deposit, 0))
+					all = append(all, put(i, initialBalance, 0))
 				}
 				answer, err := p.Client.Transact(ctx, all...)
 				if secret.CodeOf(err) == secret.CodeConflict {
@@ -121,9 +121,9 @@ func Bank() Workload {
 				op.Index, op.Out = answer.Index, versions(answer)
 				return err
 			})
-			return op.Undone()
+			return op.Err()
 		},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			return func(ctx context.Context) {
 				if p.Random.IntN(3) > 0 {
 					read(ctx, p)

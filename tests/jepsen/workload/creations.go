@@ -18,19 +18,19 @@ import (
 )
 
 const (
-	// impatient is how long a client of Creations waits for one peer before it asks another.
-	impatient = 500 * time.Millisecond
-	// linger is how long a relay keeps the connection to a peer after the client has closed its
+	// perPeerTimeout is how long a client of Creations waits for one peer before it asks another.
+	perPeerTimeout = 500 * time.Millisecond
+	// relayLinger is how long a relay keeps the connection to a peer after the client has closed its
 	// own. It is longer than most faults.
-	linger = 10 * time.Second
-	// lines is how many connections each process has to its own peer. Each is for one request that
+	relayLinger = 10 * time.Second
+	// connsPerProcess is how many connections each process has to its own peer. Each is for one request that
 	// stays in the socket.
-	lines = 8
+	connsPerProcess = 8
 )
 
-// goodbye is the size of the TLS 1.3 record that announces the end of a connection: type, version,
+// closeNotifySize is the size of the TLS 1.3 record that announces the end of a connection: type, version,
 // length, alert and tag.
-const goodbye = 5 + 3 + 16
+const closeNotifySize = 5 + 3 + 16
 
 // relay forwards connections to a peer until the program ends. It does not tell the peer that a
 // client has closed its connection, like a network that loses packets. A peer that knows this would
@@ -54,11 +54,11 @@ func relay(to string) (address string, err error) {
 			go func() {
 				for b := make([]byte, 64<<10); err == nil; {
 					var n int
-					if n, err = near.Read(b); n > 0 && n != goodbye {
+					if n, err = near.Read(b); n > 0 && n != closeNotifySize {
 						_, _ = far.Write(b[:n])
 					}
 				}
-				time.AfterFunc(linger, func() { far.Close() })
+				time.AfterFunc(relayLinger, func() { far.Close() })
 			}()
 			go func() {
 				_, _ = io.Copy(near, far)
@@ -79,11 +79,11 @@ func Creations() Workload {
 	key := func(p *Process, epoch int) string { return fmt.Sprintf("creations/%d/%d", epoch, p.Random.IntN(2)) }
 	return Workload{Name: "creations", PerPeer: 1, Kinds: []string{"read", "create", "create conflict", "purge", "purge not found"}, Final: "read",
 		Check: []check.Checker{check.Creations},
-		New: func(p *Process, clients Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, clients ClientFactory) (step, final func(context.Context), err error) {
 			var config client.Config
-			if _, err = clients(harness.Superuser, history.Anybody, func(c *client.Config) {
+			if _, err = clients(harness.SuperuserPath, history.AnyPeer, func(c *client.Config) {
 				own := max(0, p.Peer)
-				c.Attempt, c.Addresses = impatient, slices.Concat(c.Addresses[own:], c.Addresses[:own])
+				c.AttemptTimeout, c.Addresses = perPeerTimeout, slices.Concat(c.Addresses[own:], c.Addresses[:own])
 				config = *c
 			}); err != nil {
 				return nil, nil, err
@@ -93,17 +93,17 @@ func Creations() Workload {
 				return nil, nil, err
 			}
 			config.Addresses[0] = own
-			open := make([]*client.Client, lines)
+			open := make([]*client.Client, connsPerProcess)
 			for i := range open {
 				if open[i], err = client.New(config); err != nil {
 					return nil, nil, err
 				}
 			}
 			next := 0
-			change := func(ctx context.Context, op history.Op, refused secret.Code, do func(context.Context, *client.Client) (types.ChangeAnswer, error)) {
-				next = (next + 1) % lines
+			change := func(ctx context.Context, op history.Op, refused secret.Code, do func(context.Context, *client.Client) (types.ChangeResponse, error)) {
+				next = (next + 1) % connsPerProcess
 				anybody, begun := *p, time.Now()
-				anybody.Peer, anybody.Attempt = history.Anybody, 5*time.Second
+				anybody.Peer, anybody.OpTimeout = history.AnyPeer, 5*time.Second
 				anybody.do(ctx, op, func(ctx context.Context, op *history.Op) error {
 					answer, err := do(ctx, open[next])
 					if code := secret.CodeOf(err); code == refused {
@@ -113,26 +113,26 @@ func Creations() Workload {
 					op.Version, op.Index = int(answer.Version), answer.Index
 					return err
 				})
-				if time.Since(begun) > impatient { // the client now prefers another peer
+				if time.Since(begun) > perPeerTimeout { // the client now prefers another peer
 					open[next].Close()
 					open[next], _ = client.New(config) // the same call succeeded before
 				}
 			}
 			last, none := "", secret.Version(0)
 			return func(ctx context.Context) {
-					if epoch, ok := p.earlier(every); ok {
+					if epoch, ok := p.randomPastEpoch(every); ok {
 						p.read(ctx, key(p, epoch))
 						return
 					}
 					last = key(p, epoch(p.Recorder, every))
 					switch p.Random.IntN(5) {
 					case 0, 1:
-						value := p.unique()
-						change(ctx, history.Op{F: "create", Key: last, In: value}, secret.CodeConflict, func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
-							return cl.Put(ctx, path(last), map[string]string{"v": value, "mark": ValueMark}, &none)
+						value := p.uniqueValue()
+						change(ctx, history.Op{F: "create", Key: last, In: value}, secret.CodeConflict, func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
+							return cl.Put(ctx, path(last), map[string]string{"v": value, "mark": ValueCanary}, &none)
 						})
 					case 2, 3:
-						change(ctx, history.Op{F: "purge", Key: last}, secret.CodeNotFound, func(ctx context.Context, cl *client.Client) (types.ChangeAnswer, error) {
+						change(ctx, history.Op{F: "purge", Key: last}, secret.CodeNotFound, func(ctx context.Context, cl *client.Client) (types.ChangeResponse, error) {
 							return cl.Purge(ctx, path(last))
 						})
 					default:
@@ -145,7 +145,7 @@ func Creations() Workload {
 					if last != "" {
 						p.read(ctx, last)
 					}
-					for _, epoch := range p.past(epoch(p.Recorder, every)) {
+					for _, epoch := range p.sampleEpochs(epoch(p.Recorder, every)) {
 						p.read(ctx, key(p, epoch))
 					}
 				}, nil

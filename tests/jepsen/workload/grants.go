@@ -28,9 +28,9 @@ func Grants() Workload {
 				op.Index, op.Out = answer.Index, fmt.Sprint(answer.Version)
 				return err
 			})
-			return op.Undone()
+			return op.Err()
 		},
-		New: func(p *Process, clients Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, clients ClientFactory) (step, final func(context.Context), err error) {
 			// One identity for each policy, so that all histories are short.
 			apps := map[string]*client.Client{}
 			var known []string // keys of apps, the oldest first
@@ -57,7 +57,7 @@ func Grants() Workload {
 			}
 			last := ""
 			return func(ctx context.Context) {
-					if _, ok := p.earlier(every); ok && len(known) > 0 {
+					if _, ok := p.randomPastEpoch(every); ok && len(known) > 0 {
 						read(ctx, known[p.Random.IntN(len(known))])
 						return
 					}
@@ -87,7 +87,7 @@ func Grants() Workload {
 					if last != "" {
 						read(ctx, last)
 					}
-					for _, i := range p.past(len(known)) {
+					for _, i := range p.sampleEpochs(len(known)) {
 						read(ctx, known[i])
 					}
 				}, nil

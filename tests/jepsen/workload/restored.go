@@ -9,9 +9,9 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// recent is how many of the newest elements are read one by one. Some of them are older than the
+// recentElements is how many of the newest elements are read one by one. Some of them are older than the
 // state to which a restore goes back.
-const recent = 512
+const recentElements = 512
 
 // Restored adds secrets, reads them one by one, and lists them all, while operators restore the
 // whole state. Other workloads would report a loss.
@@ -22,23 +22,23 @@ func Restored() Workload {
 		// There is so much data that a restore needs several entries of the log.
 		Setup: func(ctx context.Context, p *Process) error {
 			for range 6 {
-				e := "restored/" + p.unique()
+				e := "restored/" + p.uniqueValue()
 				if op := p.write(ctx, "add", e, e, strings.Repeat("x", 200<<10), history.AnyVersion); op.Outcome != history.OK {
-					return op.Undone()
+					return op.Err()
 				}
 			}
 			return nil
 		},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			add := func(ctx context.Context) {
-				e := "restored/" + p.unique()
+				e := "restored/" + p.uniqueValue()
 				if op := p.write(ctx, "add", e, e, e, history.AnyVersion); op.Outcome == history.Failed {
 					return
 				}
 				mu.Lock()
 				defer mu.Unlock()
 				newest = append(newest, e)
-				newest = newest[max(0, len(newest)-recent):]
+				newest = newest[max(0, len(newest)-recentElements):]
 			}
 			some := func() string {
 				mu.Lock()

@@ -15,11 +15,11 @@ import (
 // The marks are part of the names and values of secrets, and of nothing else. So no file of a peer
 // may have them.
 const (
-	NameMark  = "mark-of-a-name-q7x2"
-	ValueMark = "mark-of-a-value-w9k4"
+	NameCanary  = "mark-of-a-name-q7x2"
+	ValueCanary = "mark-of-a-value-w9k4"
 )
 
-func path(key string) string { return NameMark + "/" + key }
+func path(key string) string { return NameCanary + "/" + key }
 
 // read reads a secret. A secret that does not exist has version 0.
 func (p *Process) read(ctx context.Context, key string) history.Op {
@@ -54,7 +54,7 @@ func (p *Process) write(ctx context.Context, f, key, in, value string, expect in
 			v := secret.Version(expect)
 			version = &v
 		}
-		answer, err := p.Client.Put(ctx, path(key), map[string]string{"v": value, "mark": ValueMark}, version)
+		answer, err := p.Client.Put(ctx, path(key), map[string]string{"v": value, "mark": ValueCanary}, version)
 		if secret.CodeOf(err) == secret.CodeConflict && f == "write" {
 			op.Out = "conflict"
 			return nil
@@ -81,7 +81,7 @@ func (p *Process) remove(ctx context.Context, key string) history.Op {
 }
 
 // changeVersion undeletes or destroys a version of a secret.
-func (p *Process) changeVersion(ctx context.Context, f, key string, v secret.Version, change func(context.Context, string, ...secret.Version) (types.ChangeAnswer, error)) {
+func (p *Process) changeVersion(ctx context.Context, f, key string, v secret.Version, change func(context.Context, string, ...secret.Version) (types.ChangeResponse, error)) {
 	p.do(ctx, history.Op{F: f, Key: key, In: fmt.Sprint(v)}, func(ctx context.Context, op *history.Op) error {
 		answer, err := change(ctx, path(key), v)
 		if secret.CodeOf(err) == secret.CodeNotFound {
@@ -98,10 +98,10 @@ func Registers() Workload {
 	key := func(p *Process, epoch int) string { return fmt.Sprintf("registers/%d/%d", epoch, p.Random.IntN(4)) }
 	return Workload{Name: "registers", PerPeer: 3, Kinds: []string{"read", "write", "compare-and-set", "compare-and-set conflict"}, Final: "read",
 		Check: []check.Checker{check.Secrets},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			last, seen := "", history.Op{}
 			return func(ctx context.Context) {
-					if epoch, ok := p.earlier(time.Second); ok {
+					if epoch, ok := p.randomPastEpoch(time.Second); ok {
 						p.read(ctx, key(p, epoch))
 						return
 					}
@@ -110,7 +110,7 @@ func Registers() Workload {
 					case 0, 1, 2:
 						seen = p.read(ctx, last)
 					case 3, 4:
-						p.write(ctx, "write", last, p.unique(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
+						p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
 					default:
 						expected := p.Random.IntN(30)
 						// Use a version that was read, because hardly any random one would be
@@ -118,13 +118,13 @@ func Registers() Workload {
 						if seen.Key != "" && p.Random.IntN(3) > 0 {
 							last, expected = seen.Key, seen.Version
 						}
-						p.write(ctx, "write", last, p.unique(), fmt.Sprintf("%d-%d", p.ID, p.count), expected)
+						p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), expected)
 					}
 				}, func(ctx context.Context) {
 					if last != "" {
 						p.read(ctx, last)
 					}
-					for _, epoch := range p.past(epoch(p.Recorder, time.Second)) {
+					for _, epoch := range p.sampleEpochs(epoch(p.Recorder, time.Second)) {
 						p.read(ctx, key(p, epoch))
 					}
 				}, nil
@@ -144,7 +144,7 @@ func Deletions() Workload {
 	}
 	return Workload{Name: "deletions", PerPeer: 2, Kinds: []string{"read", "read-version", "write", "delete", "undelete not found", "destroy"}, Final: "read",
 		Check: []check.Checker{check.Secrets},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			// last is the last key. known is the last operation that wrote or deleted a version.
 			last, known := "", history.Op{}
 			meant := func() (string, secret.Version) {
@@ -155,7 +155,7 @@ func Deletions() Workload {
 				return last, version(p)
 			}
 			return func(ctx context.Context) {
-					if epoch, ok := p.earlier(time.Second); ok {
+					if epoch, ok := p.randomPastEpoch(time.Second); ok {
 						look(ctx, p, key(p, epoch))
 						return
 					}
@@ -169,7 +169,7 @@ func Deletions() Workload {
 						}
 						fallthrough
 					case 0, 1:
-						known = p.write(ctx, "write", last, p.unique(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
+						known = p.write(ctx, "write", last, p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
 					case 4, 5:
 						key, v := meant()
 						p.changeVersion(ctx, "undelete", key, v, p.Client.Undelete)
@@ -183,7 +183,7 @@ func Deletions() Workload {
 					if last != "" {
 						p.read(ctx, last)
 					}
-					for _, epoch := range p.past(epoch(p.Recorder, time.Second)) {
+					for _, epoch := range p.sampleEpochs(epoch(p.Recorder, time.Second)) {
 						look(ctx, p, key(p, epoch))
 					}
 				}, nil
@@ -194,7 +194,7 @@ func Deletions() Workload {
 func Lists() Workload {
 	return Workload{Name: "lists", PerPeer: 2, Kinds: []string{"read", "append"}, Final: "read",
 		Check: []check.Checker{check.Lists},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			keys := map[string]bool{}
 			return func(ctx context.Context) {
 					key := fmt.Sprintf("lists/%d/%d", epoch(p.Recorder, 4*time.Second), p.Random.IntN(2))
@@ -203,7 +203,7 @@ func Lists() Workload {
 					if seen.Outcome != history.OK || p.Random.IntN(3) > 0 {
 						return
 					}
-					e := p.unique()
+					e := p.uniqueValue()
 					p.write(ctx, "append", key, e, strings.TrimPrefix(seen.Out+","+e, ","), seen.Version)
 				}, func(ctx context.Context) {
 					for key := range keys {
@@ -232,13 +232,13 @@ func (p *Process) list(ctx context.Context, set string) {
 func Sets() Workload {
 	return Workload{Name: "sets", PerPeer: 1, Kinds: []string{"list", "add"}, Final: "list",
 		Check: []check.Checker{check.Sets},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			return func(ctx context.Context) {
 					if p.Random.IntN(40) == 0 {
 						p.list(ctx, "sets")
 						return
 					}
-					e := p.unique()
+					e := p.uniqueValue()
 					p.write(ctx, "add", "sets/"+e, e, e, history.AnyVersion)
 				}, func(ctx context.Context) {
 					p.list(ctx, "sets")

@@ -23,8 +23,8 @@ func Sessions() Workload {
 			_, err := p.Client.PutSettings(ctx, types.SettingsRequest{IndexReads: &on})
 			return err
 		},
-		New: func(p *Process, clients Clients) (step, final func(context.Context), err error) {
-			if p.Client, err = clients(harness.Superuser, p.Peer, func(c *client.Config) { c.IndexReads = true }); err != nil {
+		New: func(p *Process, clients ClientFactory) (step, final func(context.Context), err error) {
+			if p.Client, err = clients(harness.SuperuserPath, p.Peer, func(c *client.Config) { c.IndexReads = true }); err != nil {
 				return nil, nil, err
 			}
 			p.Local = true
@@ -32,7 +32,7 @@ func Sessions() Workload {
 			return func(ctx context.Context) {
 					switch p.Random.IntN(5) {
 					case 0:
-						p.write(ctx, "write", key(p.ID), p.unique(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
+						p.write(ctx, "write", key(p.ID), p.uniqueValue(), fmt.Sprintf("%d-%d", p.ID, p.count), history.AnyVersion)
 					case 1, 2:
 						p.read(ctx, key(p.ID))
 					default:

@@ -16,9 +16,9 @@ import (
 func Watches() Workload {
 	return Workload{Name: "watches", PerPeer: 2, Kinds: []string{"write", "delete", "begin", "watch"}, Final: "watch",
 		Check: []check.Checker{check.Watches},
-		New: func(p *Process, _ Clients) (step, final func(context.Context), err error) {
+		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			if p.ID%2 == 0 { // ids are consecutive, so each peer has one process that watches
-				w := &watching{Process: p}
+				w := &watchProcess{Process: p}
 				return w.step, w.final, nil
 			}
 			last := ""
@@ -28,13 +28,13 @@ func Watches() Workload {
 					p.remove(ctx, last)
 				} else {
 					last = key
-					p.write(ctx, "write", key, p.unique(), "", history.AnyVersion)
+					p.write(ctx, "write", key, p.uniqueValue(), "", history.AnyVersion)
 				}
 			}, func(context.Context) {}, nil
 		}}
 }
 
-type watching struct {
+type watchProcess struct {
 	*Process
 	watch  *client.Watcher // nil until the next watch begins
 	stream string          // name of the current watch, which must not miss any event
@@ -42,9 +42,9 @@ type watching struct {
 
 // step waits for the next events. The operation's In and Version are two indexes, and Out has all
 // events between them.
-func (w *watching) step(ctx context.Context) {
+func (w *watchProcess) step(ctx context.Context) {
 	if w.watch == nil {
-		w.stream = w.unique()
+		w.stream = w.uniqueValue()
 		w.do(ctx, history.Op{F: "begin", Key: w.stream}, func(ctx context.Context, op *history.Op) (err error) {
 			if w.watch, err = w.Client.Watch(ctx, client.WatchOptions{Prefix: path("watches/")}); err == nil {
 				op.Version = int(w.watch.Index())
@@ -53,16 +53,16 @@ func (w *watching) step(ctx context.Context) {
 		})
 		return
 	}
-	w.hear(ctx, 0)
+	w.readUntil(ctx, 0)
 }
 
-// hear continues until the watch has reached the index until.
-func (w *watching) hear(ctx context.Context, until uint64) {
+// readUntil continues until the watch has reached the index until.
+func (w *watchProcess) readUntil(ctx context.Context, until uint64) {
 	w.do(ctx, history.Op{F: "watch", Key: w.stream, In: fmt.Sprint(w.watch.Index())}, func(ctx context.Context, op *history.Op) error {
 		var heard []string
 		for {
 			events, err := w.watch.Next(ctx)
-			if secret.CodeOf(err) == secret.CodeForgotten {
+			if secret.CodeOf(err) == secret.CodeCompacted {
 				w.watch = nil
 			}
 			if err != nil {
@@ -81,16 +81,16 @@ func (w *watching) hear(ctx context.Context, until uint64) {
 
 // final waits for all events up to a change of its own. When the peer no longer has the older
 // events, it begins a new watch, and waits only for that change.
-func (w *watching) final(ctx context.Context) {
+func (w *watchProcess) final(ctx context.Context) {
 	for range 2 {
 		if w.watch == nil {
 			w.step(ctx)
 		}
-		last := w.write(ctx, "write", "watches/final", w.unique(), "", history.AnyVersion)
+		last := w.write(ctx, "write", "watches/final", w.uniqueValue(), "", history.AnyVersion)
 		if w.watch == nil || last.Outcome != history.OK {
 			return
 		}
-		if w.hear(ctx, last.Index); w.watch != nil {
+		if w.readUntil(ctx, last.Index); w.watch != nil {
 			return
 		}
 	}

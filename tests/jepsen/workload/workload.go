@@ -19,36 +19,36 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// Clients returns a client with the identity of a SPIFFE path. The client asks one peer, or any
+// ClientFactory returns a client with the identity of a SPIFFE path. The client asks one peer, or any
 // peer.
-type Clients func(path string, peer int, with ...func(*client.Config)) (*client.Client, error)
+type ClientFactory func(path string, peer int, with ...func(*client.Config)) (*client.Client, error)
 
 // Process is a client that makes one operation at a time.
 type Process struct {
-	ID, Peer int
-	Client   *client.Client // client of a superuser
-	Random   *rand.Rand
-	Recorder *history.Recorder
-	Workload string
-	Attempt  time.Duration // limit for one operation; 0 selects the usual one
-	Local    bool          // its reads have the level "index"
-	Final    bool          // its reads come after the end of the last fault
-	count    int
+	ID, Peer  int
+	Client    *client.Client // client of a superuser
+	Random    *rand.Rand
+	Recorder  *history.Recorder
+	Workload  string
+	OpTimeout time.Duration // limit for one operation; 0 selects the usual one
+	Local     bool          // its reads have the level "index"
+	Final     bool          // its reads come after the end of the last fault
+	count     int
 }
 
 const (
-	// attempt is the usual limit for one operation.
-	attempt = 1500 * time.Millisecond
-	// breath is the pause after an operation of unknown outcome. Each such operation doubles the
+	// defaultOpTimeout is the usual limit for one operation.
+	defaultOpTimeout = 1500 * time.Millisecond
+	// pauseAfterUnknown is the pause after an operation of unknown outcome. Each such operation doubles the
 	// work of a checker. The pause keeps their number small while no peer answers.
-	breath = 300 * time.Millisecond
+	pauseAfterUnknown = 300 * time.Millisecond
 )
 
 // do makes an operation and records it.
 func (p *Process) do(ctx context.Context, op history.Op, do func(context.Context, *history.Op) error) history.Op {
 	op.Workload, op.Process, op.Peer, op.Final = p.Workload, p.ID, p.Peer, p.Final
 	op.Local = p.Local && op.F == "read"
-	limit := cmp.Or(p.Attempt, attempt)
+	limit := cmp.Or(p.OpTimeout, defaultOpTimeout)
 	if p.Final {
 		limit = 20 * time.Second
 	}
@@ -59,24 +59,24 @@ func (p *Process) do(ctx context.Context, op history.Op, do func(context.Context
 		switch {
 		case err == nil:
 			op.Outcome = history.OK
-		case secret.CodeOf(err) == secret.CodeUnknown:
-			op.Outcome, op.Error, op.Codes = history.Unknown, err.Error(), codes(err)
+		case secret.CodeOf(err) == secret.CodeOutcomeUnknown:
+			op.Outcome, op.Error, op.Codes = history.Unknown, err.Error(), errorCodes(err)
 		default:
-			op.Outcome, op.Error, op.Codes = history.Failed, err.Error(), codes(err)
+			op.Outcome, op.Error, op.Codes = history.Failed, err.Error(), errorCodes(err)
 		}
 	})
 	if op.Outcome == history.Unknown && !p.Final {
 		select {
 		case <-ctx.Done():
-		case <-time.After(breath):
+		case <-time.After(pauseAfterUnknown):
 		}
 	}
 	return op
 }
 
-// codes returns the codes of an error and of all its causes, because an operation of unknown
+// errorCodes returns the codes of an error and of all its causes, because an operation of unknown
 // outcome may have been refused in the end. A timeout of the client itself is not a refusal.
-func codes(err error) string {
+func errorCodes(err error) string {
 	var list []string
 	var e *secret.Error
 	for cause := err; errors.As(cause, &e); cause = e.Cause {
@@ -88,8 +88,8 @@ func codes(err error) string {
 	return strings.Join(slices.Compact(list), " ")
 }
 
-// unique returns a value that no other operation uses.
-func (p *Process) unique() string {
+// uniqueValue returns a value that no other operation uses.
+func (p *Process) uniqueValue() string {
 	p.count++
 	return fmt.Sprintf("%d-%d", p.ID, p.count)
 }
@@ -98,7 +98,7 @@ func (p *Process) unique() string {
 type Workload struct {
 	Name string
 	// Kinds are the kinds of operations that must have been answered. Otherwise the workload shows
-	// nothing: see check.Enough.
+	// nothing: see check.EnoughOps.
 	Kinds []string
 	// Final is the function of each process's last read, or "". Each peer must answer at least one
 	// such read.
@@ -110,7 +110,7 @@ type Workload struct {
 	Setup func(ctx context.Context, p *Process) error
 	// New returns two functions of a process. It calls step again and again, and final at the end
 	// for the last read.
-	New   func(p *Process, clients Clients) (step, final func(context.Context), err error)
+	New   func(p *Process, clients ClientFactory) (step, final func(context.Context), err error)
 	Check []check.Checker
 	// Operators means that the checkers also get the operations of operators.
 	Operators bool
@@ -121,13 +121,13 @@ func All() []Workload {
 	return []Workload{Registers(), Lists(), Sets(), Bank(), Deletions(), Creations(), Grants(), Watches(), Sessions()}
 }
 
-// looks is how many older keys a process reads at the end.
-const looks = 40
+// finalReadCount is how many older keys a process reads at the end.
+const finalReadCount = 40
 
-// earlier returns the number of a random past epoch, in about one of ten steps. A later fault or
+// randomPastEpoch returns the number of a random past epoch, in about one of ten steps. A later fault or
 // snapshot may have damaged the keys of that epoch, and reads of the newest keys would not show it.
 // It is rare, so that histories stay short.
-func (p *Process) earlier(every time.Duration) (int, bool) {
+func (p *Process) randomPastEpoch(every time.Duration) (int, bool) {
 	now := epoch(p.Recorder, every)
 	if now == 0 || p.Random.IntN(10) > 0 {
 		return 0, false
@@ -135,9 +135,9 @@ func (p *Process) earlier(every time.Duration) (int, bool) {
 	return p.Random.IntN(now), true
 }
 
-// past returns random numbers below n, spread over the whole range.
-func (p *Process) past(n int) (list []int) {
-	many := min(n, looks)
+// sampleEpochs returns random numbers below n, spread over the whole range.
+func (p *Process) sampleEpochs(n int) (list []int) {
+	many := min(n, finalReadCount)
 	for i := range many {
 		from, to := n*i/many, n*(i+1)/many
 		list = append(list, from+p.Random.IntN(to-from))

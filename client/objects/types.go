@@ -1,0 +1,83 @@
+// Package objects has the wire types and the client of the S3 gateway's control port.
+//
+// That port speaks JSON over mutual TLS. Workloads get S3 credentials there, and operators manage the
+// stores. The package lies in the main module, so that spikectl needs none of the gateway's libraries.
+package objects
+
+import "time"
+
+// The routes. Each takes a POST with a JSON body. All but RouteCredentials are for operators.
+const (
+	RouteCredentials = "/v1/object/credentials"   // {} → Credentials
+	RouteStatus      = "/v1/object/status"        // {} → Status
+	RouteAdd         = "/v1/object/stores/add"    // AddRequest → Status
+	RouteDrain       = "/v1/object/stores/drain"  // DrainRequest → Status
+	RouteRemove      = "/v1/object/stores/remove" // RemoveRequest → Status
+)
+
+// Error is the body of each answer whose status is not 200. Its message ends with the next step.
+type Error struct {
+	Code    string `json:"code"` // a code of package secret
+	Message string `json:"message"`
+}
+
+// Credentials are temporary S3 credentials, in the format of the AWS SDKs' credential_process.
+type Credentials struct {
+	Version         int    // always 1
+	AccessKeyID     string `json:"AccessKeyId"`
+	SecretAccessKey string
+	SessionToken    string
+	Expiration      time.Time
+}
+
+// AddRequest adds a store after a probe. For a store that exists, it replaces the credentials and ends
+// a drain.
+type AddRequest struct {
+	Name     string `json:"name"`
+	Endpoint string `json:"endpoint"` // https://host or https://host:port
+	// Bucket is an existing bucket. If it is empty, the gateway creates one with a hashed name.
+	Bucket         string `json:"bucket,omitempty"`
+	AccessKey      string `json:"access"`
+	SecretKey      string `json:"secret"`
+	SigningRegion  string `json:"signing_region,omitempty"` // us-east-1 if empty
+	CACertificates string `json:"authorities,omitempty"`    // certificates in PEM; the system's if empty
+	Provider       string `json:"provider"`
+	Region         string `json:"region"`
+	Country        string `json:"country"`
+}
+
+// DrainRequest moves all copies away from a store. The store need not answer.
+type DrainRequest struct {
+	Name   string `json:"name"`
+	Cancel bool   `json:"cancel,omitempty"` // ends a drain, so that the store takes copies again
+}
+
+// RemoveRequest removes a drained store.
+type RemoveRequest struct {
+	Name string `json:"name"`
+	// Force also removes a store that still has copies. Their objects are below their class until
+	// they are repaired.
+	Force bool `json:"force,omitempty"`
+}
+
+// Status describes the stores and the repairs.
+type Status struct {
+	Backends       []Backend `json:"stores"` // sorted by name
+	PendingRepairs int64     `json:"due"`    // blobs that wait for a repair or a move
+	// Alarms say what needs an operator, and what to do.
+	Alarms []string `json:"alarms,omitempty"`
+}
+
+// Backend describes one store. Provider, Region and Country are what the operator declared.
+type Backend struct {
+	Name         string   `json:"name"`
+	Provider     string   `json:"provider"`
+	Region       string   `json:"region"`
+	Country      string   `json:"country"`
+	Bucket       string   `json:"bucket"`
+	State        string   `json:"state"`  // probing, active, draining or drained
+	Health       string   `json:"health"` // good, slow, down, lying, forbidden, full or skewed
+	Capabilities []string `json:"capabilities,omitempty"`
+	Blobs        int64    `json:"blobs"` // copies that the store holds
+	Bytes        int64    `json:"bytes"`
+}

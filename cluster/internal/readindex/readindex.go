@@ -1,0 +1,153 @@
+// Package readindex carries the short questions between peers that each read depends on: in which term a
+// peer is, and which index a read has to wait for.
+//
+// A question and its answer have a fixed size. They travel on connections of their own, which carry
+// one question at a time. This costs a fraction of a gRPC call.
+//
+// The package assumes that dial authenticates the peer that it connects to. It guarantees that an
+// answer belongs to its question: a connection is used again only when the whole answer has arrived.
+package readindex
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"time"
+)
+
+// QueryKind is what a question asks for.
+type QueryKind byte
+
+// Kinds of questions.
+const (
+	QueryTerm      QueryKind = 1 // the term in which the peer is while it answers
+	QueryReadIndex QueryKind = 2 // the index that a read has to wait for; only the leader knows it
+)
+
+// Query is one question to a peer.
+type Query struct {
+	Kind QueryKind
+	// Id and incarnation of the asker's cluster.
+	Cluster     [16]byte
+	Incarnation uint64
+	// Applied is the greatest index of a command that the asker has applied. It tells the leader that
+	// the asker lags.
+	Applied uint64
+}
+
+// Rejection is the reason why a peer does not answer a question. It implements error.
+type Rejection byte
+
+// Refusals.
+const (
+	NotRejected    Rejection = iota
+	NotLeader                // the peer does not lead
+	NotReady                 // it does not run Raft, or has not committed an entry of its term
+	NoMajority               // no majority of the voters confirmed its term in time
+	ForeignCluster           // the asker is of another cluster or incarnation, or is not a member
+)
+
+func (r Rejection) Error() string {
+	switch r {
+	case NotLeader:
+		return "it does not lead"
+	case NotReady:
+		return "it is not ready"
+	case NoMajority:
+		return "no majority of the voters confirmed its term"
+	case ForeignCluster:
+		return "it does not know this peer as a member of its cluster"
+	}
+	return fmt.Sprintf("refusal %d", byte(r))
+}
+
+// Response is the answer to a question. When Rejection is set, the rest says nothing.
+type Response struct {
+	Rejection Rejection
+	Index     uint64 // for a read to wait for; only in answers to Index
+	Term      uint64 // of the peer; this and the rest only in answers to Term
+	Applied   uint64 // greatest index of a command that the peer has applied
+	LastIndex uint64 // index of the newest entry of its log
+}
+
+// Sizes on the wire. Numbers are big endian.
+//
+//	question  kind(1) cluster(16) incarnation(8) applied(8)
+//	answer    refusal(1) index(8) term(8) applied(8) last(8)
+const (
+	querySize    = 1 + 16 + 8 + 8
+	responseSize = 1 + 4*8
+)
+
+func (q Query) encode() (b [querySize]byte) {
+	b[0] = byte(q.Kind)
+	copy(b[1:], q.Cluster[:])
+	binary.BigEndian.PutUint64(b[17:], q.Incarnation)
+	binary.BigEndian.PutUint64(b[25:], q.Applied)
+	return b
+}
+
+func decodeQuery(b [querySize]byte) Query {
+	return Query{Kind: QueryKind(b[0]), Cluster: [16]byte(b[1:17]), Incarnation: binary.BigEndian.Uint64(b[17:]), Applied: binary.BigEndian.Uint64(b[25:])}
+}
+
+func (a Response) encode() (b [responseSize]byte) {
+	b[0] = byte(a.Rejection)
+	for i, v := range [...]uint64{a.Index, a.Term, a.Applied, a.LastIndex} {
+		binary.BigEndian.PutUint64(b[1+8*i:], v)
+	}
+	return b
+}
+
+func decodeResponse(b [responseSize]byte) Response {
+	at := func(i int) uint64 { return binary.BigEndian.Uint64(b[1+8*i:]) }
+	return Response{Rejection: Rejection(b[0]), Index: at(0), Term: at(1), Applied: at(2), LastIndex: at(3)}
+}
+
+// roundTrip asks one question. Deadline zero means none.
+func roundTrip(c net.Conn, deadline time.Time, q Query) (Response, error) {
+	question, answer := q.encode(), [responseSize]byte{}
+	if err := c.SetDeadline(deadline); err != nil {
+		return Response{}, err
+	}
+	if _, err := c.Write(question[:]); err != nil {
+		return Response{}, err
+	}
+	if n, err := io.ReadFull(c, answer[:]); errors.Is(err, os.ErrDeadlineExceeded) {
+		return Response{}, &lateResponseError{responseSize - n, err}
+	} else if err != nil {
+		return Response{}, err
+	}
+	return decodeResponse(answer), nil
+}
+
+// lateResponseError means that the answer to a question did not come in time. The connection can be used again
+// when the missing bytes have arrived.
+type lateResponseError struct {
+	missingBytes int
+	error
+}
+
+func (e *lateResponseError) Unwrap() error { return e.error }
+
+// writeTimeout ends a connection to a peer that takes no answers.
+const writeTimeout = time.Second
+
+// Serve answers the questions on a connection until one of the sides closes it.
+func Serve(c net.Conn, answer func(Query) Response) {
+	defer c.Close()
+	var b [querySize]byte
+	for {
+		if _, err := io.ReadFull(c, b[:]); err != nil {
+			return
+		}
+		a := answer(decodeQuery(b)).encode()
+		_ = c.SetWriteDeadline(time.Now().Add(writeTimeout))
+		if _, err := c.Write(a[:]); err != nil {
+			return
+		}
+	}
+}

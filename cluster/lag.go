@@ -1,0 +1,66 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
+	"github.com/spike-ha/spike-ha/cluster/internal/transport"
+)
+
+// lagTracker finds followers that cannot keep up. Such a follower answers this leader, but has lacked
+// entries for longer than Timing.FollowerLagAlarm that were committed before that time.
+//
+// The cluster can serve without these followers, but each of them counts as a voter. When another
+// voter fails, writes wait until the follower has caught up. Only the watchdog's goroutine uses
+// this type.
+type lagTracker struct {
+	followers map[raft.ServerID]*followerProgress
+}
+
+type followerProgress struct {
+	targetIndex uint64 // commit index when ticks was 0
+	ticks       int
+	heartbeats  uint64 // heartbeats that the follower had answered when ticks was 0
+}
+
+// update counts one tick. It returns the followers that have been behind for more than bound ticks.
+func (l *lagTracker) update(conf raft.Configuration, self string, commit uint64, bound int, of func(raft.ServerID) *transport.FollowerStats) (behind []string) {
+	now := make(map[raft.ServerID]*followerProgress, len(conf.Servers))
+	for _, s := range conf.Servers {
+		if string(s.ID) == self {
+			continue
+		}
+		c, f := of(s.ID), l.followers[s.ID]
+		if f == nil || c.MatchIndex.Load() >= f.targetIndex {
+			f = &followerProgress{targetIndex: commit, heartbeats: c.Heartbeats.Load()}
+		}
+		if f.ticks++; f.ticks > bound && c.Heartbeats.Load() > f.heartbeats {
+			behind = append(behind, string(s.ID))
+		}
+		now[s.ID] = f
+	}
+	l.followers = now
+	slices.Sort(behind)
+	return behind
+}
+
+// checkFollowerLag raises or clears this leader's alarm about followers that are behind.
+func (w *watchdog) checkFollowerLag(r *raft.Raft) {
+	n := w.n
+	if r.State() != raft.Leader {
+		w.lagTracker = lagTracker{}
+		n.alarms.Clear(alarm.PeerBehind)
+		return
+	}
+	behind := w.lagTracker.update(r.GetConfiguration().Configuration(), n.cfg.ID, r.CommitIndex(), w.toTicks(n.cfg.Timing.FollowerLagAlarm), n.transport.FollowerStats)
+	if len(behind) == 0 {
+		n.alarms.Clear(alarm.PeerBehind)
+		return
+	}
+	n.alarms.Raise(alarm.PeerBehind, fmt.Sprintf("%s cannot keep up: the peer answers, and still lacks what was committed %v ago. If another peer fails now, writes may wait for it. "+
+		"Look at the link to it and at its disk; while it catches up, write fewer or smaller values, and stop no other peer", strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarm))
+}

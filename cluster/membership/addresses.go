@@ -1,0 +1,175 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+)
+
+// This file finds the addresses of peers. A peer is identified by its id, which its certificate
+// proves. An address is only a place to look for the peer, and a wrong address does no harm.
+//
+// So all known addresses count: from the log, from the peer's own announcements, from this peer's
+// configuration, and from the time when this peer formed or joined. They are tried in parallel,
+// each a little later than the likelier one before it. Names are resolved at each dial.
+//
+// A peer whose address differs from the one in the log announces its address to all peers that it
+// can find (Admit). Those peers can then find it too. So all peers may move at the same time when
+// their lists of each other are right. A peer with an unknown address is found as long as it finds
+// one other peer.
+//
+// A voter that moved also changes its address in the log, for peers that start or join later. It
+// asks the leader, which dials the new address and then hands leadership to the voter. This is
+// needed because a leader changes only its own address. For the address of a peer that it
+// replicates to, the library has a data race (startStopReplication and replicateTo, v1.8.0). A
+// learner cannot lead, and keeps announcing itself instead.
+
+// addressBook has the addresses of peers that this process has learnt.
+type addressBook struct {
+	mu          sync.Mutex // guards the fields below
+	announced   map[string]string
+	lastWorking map[string]string // address at which the peer was found last
+}
+
+// recordAnnouncedAddress records the address that the member id has announced.
+func (ms *Members) recordAnnouncedAddress(id, address string) {
+	if address == "" || id == ms.cfg.ID || validateAddress(address) != nil || !ms.IsMember(id) {
+		return
+	}
+	p := &ms.addresses
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.announced == nil {
+		p.announced = map[string]string{}
+	}
+	p.announced[id] = address
+}
+
+// RecordAddress records the address at which the peer id was found.
+func (ms *Members) RecordAddress(id, address string) {
+	p := &ms.addresses
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.lastWorking == nil {
+		p.lastWorking = map[string]string{}
+	}
+	p.lastWorking[id] = address
+}
+
+// Addresses returns the addresses to try for the peer id, the likeliest first.
+func (ms *Members) Addresses(id string) (list []string) {
+	add := func(address string) {
+		if address != "" && !slices.Contains(list, address) {
+			list = append(list, address)
+		}
+	}
+	ms.addresses.mu.Lock()
+	worked, announced := ms.addresses.lastWorking[id], ms.addresses.announced[id]
+	ms.addresses.mu.Unlock()
+	if s, ok := findServer(ms.log.Configuration(), id); ok {
+		add(string(s.Address))
+	}
+	add(announced)
+	if s, ok := findServer(ms.currentView(), id); ok {
+		add(string(s.Address))
+	}
+	for _, configured := range [][]Peer{ms.cfg.Join, ms.cfg.Peers} {
+		for _, p := range configured {
+			if p.ID == id {
+				add(p.Address)
+			}
+		}
+	}
+	m := ms.marker.Load()
+	for _, known := range [][]*peerpb.Member{m.GetPeers(), m.GetSuperseded()} {
+		for _, p := range known {
+			if p.GetId() == id {
+				add(p.GetAddress())
+			}
+		}
+	}
+	if i := slices.Index(list, worked); i > 0 {
+		list = slices.Insert(slices.Delete(list, i, i+1), 0, worked)
+	}
+	return list
+}
+
+// probeAddress returns nil when the peer id answers at the address, and belongs to this cluster.
+func (ms *Members) probeAddress(ctx context.Context, id, address string) error {
+	err := ms.mux.ProbeAddress(ctx, id, address)
+	var dns *net.DNSError
+	switch {
+	case err == nil:
+		return nil
+	case errors.As(err, &dns):
+		return fmt.Errorf("%w: %s is a name that resolves to nothing: %w", ErrAddressUnreachable, address, err)
+	}
+	return fmt.Errorf("%w: %s: %w", ErrAddressUnreachable, address, err)
+}
+
+// checkAddressChange checks a change of address. done reports that the member has this address already.
+func checkAddressChange(c raft.Configuration, s raft.Server, address string) (done bool, err error) {
+	if err := validateAddress(address); err != nil {
+		return false, err
+	}
+	for _, other := range c.Servers {
+		if other.ID != s.ID && string(other.Address) == address {
+			return false, fmt.Errorf("%w: the member %s has the address %s", ErrMemberExists, other.ID, address)
+		}
+	}
+	return string(s.Address) == address, nil
+}
+
+// addressUpdate is the progress of announcing that this peer has moved. Only one goroutine uses it.
+type addressUpdate struct {
+	lastError string // reason why the leader did not accept the address
+	retryAt   time.Time
+	pause     time.Duration
+}
+
+// announceAddress tells the other peers this peer's address when the log has another one.
+func (ms *Members) announceAddress(p *addressUpdate) {
+	s, member := findServer(ms.log.Configuration(), ms.cfg.ID)
+	if !member || ms.cfg.Advertise == "" || string(s.Address) == ms.cfg.Advertise || ms.log.LeaderTerm() == 0 && time.Now().Before(p.retryAt) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
+	defer cancel()
+	p.pause = min(max(2*p.pause, 250*time.Millisecond), 5*time.Second)
+	defer func() { p.retryAt = time.Now().Add(p.pause) }()
+	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
+	for _, id := range ms.knownPeerIDs() {
+		_, _ = ms.sendAdmit(ctx, id, req)
+	}
+	err := ms.UpdateAddress(ctx, ms.cfg.ID, ms.cfg.Advertise)
+	if err == nil {
+		return // the address is changed, or soon will be; otherwise moved is called again
+	}
+	if why := err.Error(); why != p.lastError && ms.ctx.Err() == nil {
+		p.lastError = why
+		ms.cfg.Logger.Warn("the cluster has another address for this peer, and does not take the one that it has now; it is tried again", "has", string(s.Address), "now", ms.cfg.Advertise, "error", err)
+	}
+}
+
+// knownPeerIDs returns the ids of the other members, and then those of the peers that the settings name.
+func (ms *Members) knownPeerIDs() []string {
+	return ms.otherIDs(slices.Concat(ms.currentView().Servers, ms.withoutFormerMembers(ms.cfg.Join), ms.withoutFormerMembers(ms.cfg.Peers)))
+}
+
+// otherIDs returns the ids of the servers, each once, without this peer's own.
+func (ms *Members) otherIDs(servers []raft.Server) (ids []string) {
+	for _, s := range servers {
+		if id := string(s.ID); id != ms.cfg.ID && !slices.Contains(ids, id) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}

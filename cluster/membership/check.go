@@ -1,0 +1,76 @@
+package membership
+
+import (
+	"time"
+
+	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+)
+
+// membershipCheckInterval returns how often a peer checks whether it still belongs to the cluster. A peer with
+// data but without a leader asks the other peers, as a joining peer does. The members cannot tell
+// it that it was removed, because they exchange Raft's messages only with members.
+func (ms *Members) membershipCheckInterval() time.Duration {
+	return max(2*ms.cfg.ElectionTimeout, 100*time.Millisecond)
+}
+
+// runMembershipCheck finds out why this peer runs Raft but hears no leader. The peer may have been removed, or
+// may hold the data of another cluster.
+func (ms *Members) runMembershipCheck() {
+	t := time.NewTicker(ms.membershipCheckInterval())
+	defer t.Stop()
+	stranger := false // this peer was told that it does not belong, and Problem has the reason
+	var move addressUpdate
+	if ms.unverified.Load() {
+		ms.refreshView()
+		ms.unverified.Store(false)
+	}
+	for {
+		select {
+		case <-ms.ctx.Done():
+			return
+		case <-t.C:
+		}
+		if !ms.running.Load() {
+			continue
+		}
+		ms.tickSplitBrainAlarm()
+		answered := true
+		if ms.log.LeaderID() == "" || ms.learnedView.Load() != nil {
+			answered = ms.refreshView()
+		}
+		ms.mux.CloseNonMemberConns()
+		if ms.log.LeaderID() != "" {
+			ms.stableTicks.Store(min(ms.stableTicks.Load()+1, 2*int64(ms.cfg.StableAfter/ms.membershipCheckInterval())+2))
+			if _, member := findServer(ms.log.Configuration(), ms.cfg.ID); member && stranger {
+				ms.setProblem(nil)
+				stranger = false
+				if ms.removed.CompareAndSwap(true, false) {
+					ms.cfg.Logger.Info("this peer is a member again")
+				}
+			}
+			ms.announceAddress(&move)
+			continue
+		}
+		ms.stableTicks.Store(max(ms.stableTicks.Load()-1, 0))
+		ids := ms.otherIDs(ms.currentView().Servers)
+		if !answered {
+			ids = ms.knownPeerIDs()
+		}
+		s, at, err := ms.queryStatus(ms.ctx, ids)
+		if err != nil || ms.log.LeaderID() != "" {
+			continue
+		}
+		ms.compareIncarnation(at, s.scope())
+		switch s.verdict {
+		case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
+			if ms.removed.CompareAndSwap(false, true) {
+				ms.cfg.Logger.Error("this peer was removed from the cluster; it serves nothing")
+			}
+			stranger = true
+			ms.setProblem(ErrRemoved)
+		case peerpb.AdmitResponse_VERDICT_FOREIGN, peerpb.AdmitResponse_VERDICT_WRONG_ID, peerpb.AdmitResponse_VERDICT_LEVEL:
+			stranger = true
+			ms.setProblem(ms.rejectionError(s, at))
+		}
+	}
+}

@@ -1,0 +1,51 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+)
+
+// ErrCannotSeed reports that no cluster can begin again from the state or from the given seal.
+var ErrCannotSeed = errors.New("no cluster can begin again from this")
+
+// PrepareSeed turns a state from an archive into one that a new cluster can begin from, and publishes it
+// with a Reset delta. Secrets and policies stay as they are, and so does their data hash.
+//
+// Renew removes what belongs to the previous cluster: a staged restore, the audit anchors, and the
+// results of write ids. So an id of the previous cluster is refused, not mistaken for a new one.
+//
+// The seal must have the newest keyring that exists, and incarnation is the one that this keyring
+// was encrypted for. The new seal is not sealed by an operator and has no pending share set. Only
+// the goroutine of Apply may call PrepareSeed.
+func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
+	s := m.state
+	if len(s.clusterID) == 0 || seal.GetCommitted() == nil || incarnation < s.incarnation {
+		return fmt.Errorf("%w: it was never founded or initialised, or the keyring is older than the state", ErrCannotSeed)
+	}
+	if bad := checkSeal(seal); bad != "" {
+		return fmt.Errorf("%w: %s", ErrCannotSeed, bad)
+	}
+	renewed := proto.Clone(seal).(*fsmpb.SealState)
+	renewed.Sealed, renewed.Pending = false, nil
+	// The keyring may be newer than the state, but no index in a state may be above the state's
+	// own.
+	renewed.RecoveryIndex = min(renewed.RecoveryIndex, s.index)
+	renewed.Generation = max(renewed.Generation, s.seal.Generation) + 1
+	s.size += sealSize(renewed) - sealSize(s.seal)
+	s.seal, s.incarnation = renewed, incarnation
+	s.anchors.Scan(func(a *fsmpb.Anchor) bool {
+		s.size -= anchorSize(a)
+		return true
+	})
+	s.anchors, s.hashes.anchors = newAnchors(), setHash{}
+	s.window, s.hashes.window, s.windowBytes, s.windowFloor, s.refusalFloor = newDedupWindow(), setHash{}, 0, s.index, 0
+	s.restored = nil
+	s.clearStaging()
+	s.dirty.anchors, s.dirty.seal = true, true
+	m.publish(s.newView(&m.hash), Delta{Reset: true, Seal: true})
+	return nil
+}

@@ -1,0 +1,185 @@
+// Package adminapi serves the gateway's port for SPIFFE identities: see package client/objects.
+//
+// It assumes that any client can reach the port. It guarantees:
+//
+//   - The caller is the verified identity of the connection.
+//   - Each decision is on record before the request's body is read.
+//   - Credentials end no later than the SVID for which they were given.
+package adminapi
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
+	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/strictjson"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+const (
+	maxSessionDuration = time.Hour
+	maxBodySize        = 512 << 10
+)
+
+// BackendManager does what operators ask for. Each method can be repeated.
+type BackendManager interface {
+	Add(context.Context, objects.AddRequest) error
+	Drain(context.Context, objects.DrainRequest) error
+	Remove(context.Context, objects.RemoveRequest) error
+}
+
+// Server is the control port.
+type Server struct {
+	Identity         *identity.Source
+	TrustDomains     []string // those of workloads and operators
+	Backends         BackendManager
+	Status           func(context.Context) (objects.Status, error)
+	IssueCredentials func(spiffeID string, end time.Time) (objects.Credentials, error)
+	Auditor          *authz.Auditor
+	Log              *slog.Logger
+}
+
+// handlerFunc answers one request that was allowed.
+type handlerFunc func(r *http.Request, caller secret.Caller) (any, error)
+
+func allowAnyCaller(secret.Caller) bool { return true }
+
+// isOperator reports whether a caller has a role that may write the gateway's secrets anyway.
+func isOperator(c secret.Caller) bool {
+	return c.Role == secret.RoleSuperuser || c.Role == secret.RoleOperator
+}
+
+// Serve serves until ctx ends.
+func (s *Server) Serve(ctx context.Context, l net.Listener) error {
+	mux := http.NewServeMux()
+	mux.Handle("POST "+objects.RouteCredentials, s.withAuthorization("object.credentials", allowAnyCaller, s.handleCredentials))
+	mux.Handle("POST "+objects.RouteStatus, s.withAuthorization("store.status", isOperator, s.handleStatus))
+	mux.Handle("POST "+objects.RouteAdd, s.withAuthorization("store.add", isOperator, backendChangeHandler(s, s.Backends.Add)))
+	mux.Handle("POST "+objects.RouteDrain, s.withAuthorization("store.drain", isOperator, backendChangeHandler(s, s.Backends.Drain)))
+	mux.Handle("POST "+objects.RouteRemove, s.withAuthorization("store.remove", isOperator, backendChangeHandler(s, s.Backends.Remove)))
+	port := connlimit.New(l, connlimit.Config{
+		TLS: identity.RequireTLS13(s.Identity.Server(s.checkTrustDomain)), TrustChanged: s.Identity.Changed, Logger: s.Log,
+		Limits: connlimit.Limits{Total: 1024, PerIdentity: 64}, ReservedLimits: connlimit.Limits{Total: 64, PerIdentity: 32},
+		Identify: func(state tls.ConnectionState) (string, bool, error) {
+			c, err := s.authenticate(state)
+			return c.ID, isOperator(c), err
+		},
+	})
+	server := &http.Server{Handler: mux, ConnState: port.ConnState, MaxHeaderBytes: 8 << 10,
+		ReadTimeout: time.Minute, WriteTimeout: 2 * time.Minute, ErrorLog: slog.NewLogLogger(s.Log.Handler(), slog.LevelDebug)}
+	defer context.AfterFunc(ctx, func() { server.Close() })()
+	if err := server.Serve(port); ctx.Err() == nil {
+		return err
+	}
+	return nil
+}
+
+func (s *Server) checkTrustDomain(id spiffeid.ID) error {
+	if !slices.Contains(s.TrustDomains, id.TrustDomain().Name()) {
+		return errors.New("its trust domain is not in --trust-root")
+	}
+	return nil
+}
+
+func (s *Server) authenticate(state tls.ConnectionState) (secret.Caller, error) {
+	id, err := identity.PeerID(state)
+	if err != nil {
+		return secret.Caller{}, secret.Errorf(secret.CodeDenied, "%v", err)
+	}
+	return secret.TrustDomains{Pilot: s.TrustDomains}.ParseCaller(id.TrustDomain().Name(), id.Path()), nil
+}
+
+// withAuthorization authorises a request, records the decision, and acts.
+func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act handlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		caller, err := s.authenticate(*r.TLS)
+		if err == nil && !may(caller) {
+			err = secret.Errorf(secret.CodeDenied, "managing stores needs the role superuser or operator")
+		}
+		if failed := s.Auditor.Record(audit.Record{Caller: caller.ID, Op: op, GrantedBy: string(caller.Role)}, err == nil, false); failed != nil {
+			s.Log.Error("the audit log takes no records; requests are refused", "error", failed)
+			err = secret.Errorf(secret.CodeUnavailable, "the gateway cannot write its audit log; see its log")
+		}
+		if err == nil && r.URL.RawQuery != "" {
+			err = secret.Invalid("query", "this route takes none")
+		}
+		var answer any
+		if err == nil {
+			r.Body = http.MaxBytesReader(w, r.Body, maxBodySize)
+			answer, err = act(r, caller)
+		}
+		writeResponse(w, answer, err)
+	}
+}
+
+var httpStatusByCode = map[secret.Code]int{
+	secret.CodeInvalid:  http.StatusBadRequest,
+	secret.CodeDenied:   http.StatusForbidden,
+	secret.CodeNotFound: http.StatusNotFound,
+	secret.CodeConflict: http.StatusConflict,
+}
+
+func writeResponse(w http.ResponseWriter, answer any, err error) {
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Cache-Control", "no-store")
+	if err != nil {
+		code, message := secret.CodeOf(err), err.Error()
+		status, ok := httpStatusByCode[code]
+		if !ok {
+			code, status, message = secret.CodeUnavailable, http.StatusServiceUnavailable, message+"; it is safe to repeat the command"
+		}
+		w.WriteHeader(status)
+		answer = objects.Error{Code: string(code), Message: message}
+	}
+	_ = json.NewEncoder(w).Encode(answer) // fails only if the caller has left
+}
+
+func (s *Server) handleCredentials(r *http.Request, caller secret.Caller) (any, error) {
+	end := time.Now().Add(maxSessionDuration)
+	for _, certificate := range r.TLS.PeerCertificates {
+		if certificate.NotAfter.Before(end) {
+			end = certificate.NotAfter
+		}
+	}
+	return s.IssueCredentials(caller.ID, end)
+}
+
+func (s *Server) handleStatus(r *http.Request, _ secret.Caller) (any, error) {
+	return s.Status(r.Context())
+}
+
+// backendChangeHandler returns the action for a change of the stores. It records what the operator asks for.
+func backendChangeHandler[T interface{ String() string }](s *Server, do func(context.Context, T) error) handlerFunc {
+	return func(r *http.Request, caller secret.Caller) (any, error) {
+		var request T
+		body, err := io.ReadAll(r.Body)
+		defer clear(body)
+		if err != nil {
+			return nil, secret.Invalid("request body", "it is too long, or was cut off")
+		}
+		if err := strictjson.Decode(body, &request); err != nil {
+			return nil, err
+		}
+		if err := s.Auditor.Record(audit.Record{Caller: caller.ID, Op: "store.change", Detail: request.String()}, true, true); err != nil {
+			return nil, err
+		}
+		if err := do(r.Context(), request); err != nil {
+			return nil, err
+		}
+		return s.handleStatus(r, caller)
+	}
+}

@@ -1,0 +1,239 @@
+// Package backend talks to one S3 store, and keeps track of its health.
+//
+// It assumes nothing about the store. It guarantees:
+//
+//   - Each request is sent once, and only to the endpoint that the operator named.
+//   - No answer is read beyond a fixed size.
+//   - Put does not touch its data after it has returned.
+package backend
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"regexp"
+	"sync"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/smithy-go/middleware"
+	_ "golang.org/x/crypto/x509roots/fallback" // for images, which have no certificates of authorities
+
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+)
+
+// ErrCorruptCopy means that a store answers, and its copy is missing, shortened or altered.
+var ErrCorruptCopy = errors.New("the copy is missing or altered")
+
+const (
+	// RequestTimeout is the longest time for one request to a store.
+	RequestTimeout = 2 * time.Minute
+	// maxResponseSize is larger than every blob, and than a page of a list.
+	maxResponseSize = 9 << 20
+
+	defaultRegion = "us-east-1"
+)
+
+// Config describes a bucket in an S3 store, and the credentials for it.
+type Config struct {
+	placement.Location
+	Endpoint                     string // https://host or https://host:port
+	Bucket                       string
+	CreateBucket                 bool   // whether a probe creates the bucket
+	SigningRegion                string // region in signatures; us-east-1 if empty
+	AccessKeyID, SecretAccessKey string
+	CACertsPEM                   string // certificates in PEM to trust instead of the system's; optional
+}
+
+// Client is safe for concurrent use.
+type Client struct {
+	placement.Location
+	config    Config
+	s3        *s3.Client
+	transport *http.Transport
+	health    healthTracker
+}
+
+var (
+	validName    = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,62}$`)
+	validCountry = regexp.MustCompile(`^[A-Z]{2}$`)
+)
+
+// Validate returns an error if the configuration cannot work.
+func (c Config) Validate() error {
+	switch u, err := url.Parse(c.Endpoint); {
+	case !validName.MatchString(c.Name):
+		return errors.New("its name must have lower-case letters, digits, dots and dashes, 63 at most")
+	case c.Provider == "" || c.Region == "" || !validCountry.MatchString(c.Country):
+		return errors.New("it needs a provider, a region and one country, such as DE")
+	case err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil:
+		return errors.New("its endpoint must be https://host or https://host:port")
+	case c.Bucket == "" || c.AccessKeyID == "" || c.SecretAccessKey == "":
+		return errors.New("it needs a bucket, an access key and a secret")
+	case c.CACertsPEM != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(c.CACertsPEM)):
+		return errors.New("its authorities are not certificates in PEM")
+	}
+	return nil
+}
+
+// NewClient returns a store without asking it. The configuration must have passed Check.
+func NewClient(c Config) *Client {
+	var roots *x509.CertPool
+	if c.CACertsPEM != "" {
+		roots = x509.NewCertPool()
+		roots.AppendCertsFromPEM([]byte(c.CACertsPEM))
+	}
+	s := &Client{Location: c.Location, config: c, transport: &http.Transport{
+		Proxy:                  http.ProxyFromEnvironment,
+		TLSClientConfig:        &tls.Config{RootCAs: roots},
+		DialContext:            (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
+		TLSHandshakeTimeout:    10 * time.Second,
+		ResponseHeaderTimeout:  20 * time.Second,
+		MaxResponseHeaderBytes: 64 << 10,
+		MaxIdleConnsPerHost:    64,
+		IdleConnTimeout:        15 * time.Second,
+		DisableCompression:     true,
+	}}
+	s.s3 = s3.New(s3.Options{
+		BaseEndpoint: &c.Endpoint, Region: cmp.Or(c.SigningRegion, defaultRegion), UsePathStyle: true,
+		HTTPClient:                   noRedirectClient{s.transport},
+		Retryer:                      aws.NopRetryer{}, // another store is asked instead
+		ContinueHeaderThresholdBytes: -1,
+		// The hash of a blob is in the signature and in the catalogue.
+		RequestChecksumCalculation: aws.RequestChecksumCalculationWhenRequired,
+		ResponseChecksumValidation: aws.ResponseChecksumValidationWhenRequired,
+		Credentials: aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
+			return aws.Credentials{AccessKeyID: c.AccessKeyID, SecretAccessKey: c.SecretAccessKey}, nil
+		}),
+	})
+	return s
+}
+
+// noRedirectClient is an HTTP client that follows no redirection, because one could lead to another country.
+type noRedirectClient struct{ transport *http.Transport }
+
+func (d noRedirectClient) Do(r *http.Request) (*http.Response, error) {
+	answer, err := d.transport.RoundTrip(r)
+	if err == nil {
+		answer.Body = http.MaxBytesReader(nil, answer.Body, maxResponseSize)
+	}
+	return answer, err
+}
+
+// Config returns what the store was opened with.
+func (s *Client) Config() Config { return s.config }
+
+// Close closes idle connections. Requests in flight go on.
+func (s *Client) Close() { s.transport.CloseIdleConnections() }
+
+// Put stores data, whose SHA-256 is sum.
+func (s *Client) Put(ctx context.Context, name string, data []byte, sum [32]byte) error {
+	return s.recordFailure(ctx, s.put(ctx, &s3.PutObjectInput{Key: &name}, data, sum))
+}
+
+func (s *Client) put(ctx context.Context, in *s3.PutObjectInput, data []byte, sum [32]byte) error {
+	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
+	defer cancel()
+	body := &revocableBody{data: data}
+	defer body.revoke()
+	size := int64(len(data))
+	in.Bucket, in.Body, in.ContentLength = &s.config.Bucket, io.NewSectionReader(body, 0, size), &size
+	_, err := s.s3.PutObject(ctx, in, s3.WithAPIOptions(withPayloadHash(hex.EncodeToString(sum[:]))))
+	return err
+}
+
+// revocableBody lends a buffer to net/http, which may read a body after its request has returned. By then the
+// buffer may hold another object, which this store must never see.
+type revocableBody struct {
+	mu   sync.Mutex // guards data
+	data []byte
+}
+
+func (l *revocableBody) ReadAt(p []byte, offset int64) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return bytes.NewReader(l.data).ReadAt(p, offset)
+}
+
+func (l *revocableBody) revoke() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.data = nil
+}
+
+// withPayloadHash tells the SDK the SHA-256 of a body, which it would otherwise compute for each store.
+func withPayloadHash(sum string) func(*middleware.Stack) error {
+	set := func(ctx context.Context, in middleware.FinalizeInput, next middleware.FinalizeHandler) (middleware.FinalizeOutput, middleware.Metadata, error) {
+		return next.HandleFinalize(v4.SetPayloadHash(ctx, sum), in)
+	}
+	return func(stack *middleware.Stack) error {
+		return stack.Finalize.Add(middleware.FinalizeMiddlewareFunc("KnownHash", set), middleware.Before)
+	}
+}
+
+// GetRange returns length bytes from offset. The caller limits the time by ctx, and checks the bytes.
+// Error: ErrCorruptCopy.
+func (s *Client) GetRange(ctx context.Context, name string, offset, length int) (io.ReadCloser, error) {
+	defer s.observeLatency(time.Now())
+	part := fmt.Sprintf("bytes=%d-%d", offset, offset+length-1)
+	out, err := s.s3.GetObject(ctx, &s3.GetObjectInput{Bucket: &s.config.Bucket, Key: &name, Range: &part})
+	switch code := s3ErrorCode(err); {
+	case code == "NoSuchKey" || code == "InvalidRange":
+		return nil, s.recordFailure(ctx, ErrCorruptCopy)
+	case err != nil:
+		return nil, s.recordFailure(ctx, err)
+	case out.ContentLength != nil && *out.ContentLength != int64(length):
+		out.Body.Close()
+		return nil, s.recordFailure(ctx, ErrCorruptCopy)
+	}
+	return out.Body, nil
+}
+
+// ReadFullAt fills data with the bytes from offset.
+func (s *Client) ReadFullAt(ctx context.Context, name string, offset int, data []byte) error {
+	limited, cancel := context.WithTimeout(ctx, RequestTimeout)
+	defer cancel()
+	body, err := s.GetRange(limited, name, offset, len(data))
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	_, err = io.ReadFull(body, data)
+	return s.recordFailure(ctx, err)
+}
+
+// Delete deletes an object. It succeeds if there is none.
+func (s *Client) Delete(ctx context.Context, name string) error {
+	_, err := s.s3.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: &s.config.Bucket, Key: &name})
+	if s3ErrorCode(err) == "NoSuchKey" {
+		return nil
+	}
+	return s.recordFailure(ctx, err)
+}
+
+// List returns the next names after one. At the end it returns none.
+func (s *Client) List(ctx context.Context, prefix, after string) (names []string, err error) {
+	limited, cancel := context.WithTimeout(ctx, RequestTimeout)
+	defer cancel()
+	out, err := s.s3.ListObjectsV2(limited, &s3.ListObjectsV2Input{Bucket: &s.config.Bucket, Prefix: &prefix, StartAfter: &after})
+	if err != nil {
+		return nil, s.recordFailure(ctx, err)
+	}
+	for _, o := range out.Contents {
+		if name := aws.ToString(o.Key); name > after {
+			names = append(names, name)
+		}
+	}
+	return names, nil
+}

@@ -1,0 +1,153 @@
+package backendmanager
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// probe tries a store, and returns its capabilities.
+func (f *Manager) probe(ctx context.Context, store *backend.Client) ([]string, error) {
+	config := store.Config()
+	for name, other := range f.Secrets.Backends() {
+		if name != config.Name && other.Endpoint == config.Endpoint && other.Bucket == config.Bucket {
+			return nil, secret.Errorf(secret.CodeConflict, "store %s has the same endpoint and bucket, so both would fail together; use another bucket", name)
+		}
+	}
+	capabilities, err := store.Probe(ctx)
+	if err != nil {
+		return nil, secret.Errorf(secret.CodeInvalid, "store %s failed its probe (%s), and is not used: %.600v", store.Name, store.Health(), err)
+	}
+	return capabilities, nil
+}
+
+// Add probes a store, and makes it active. It can be repeated.
+func (f *Manager) Add(ctx context.Context, r objects.AddRequest) error {
+	config, err := f.Secrets.BackendConfigFor(r)
+	if err != nil {
+		return secret.Invalid("store", err.Error())
+	}
+	u, err := f.Catalog.Usage(ctx)
+	if err != nil {
+		return err
+	}
+	if err := u.Backends.CheckLocationUnchanged(config.Location, config.Bucket); err != nil {
+		return err
+	}
+	// The copies of a store are in its bucket. A new, empty one would hide a wrong endpoint.
+	probed, held := config, usageOfBackend(u, r.Name)
+	probed.CreateBucket = config.CreateBucket && held.blobs == 0
+	store := backend.NewClient(probed)
+	defer store.Close()
+	capabilities, err := f.probe(ctx, store)
+	if err != nil {
+		return err
+	}
+	if err := f.Secrets.PutBackend(ctx, r); err != nil {
+		return err
+	}
+	if err := f.Catalog.RegisterBackend(ctx, config.Location, config.Bucket, capabilities); err != nil {
+		return err
+	}
+	if err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendActive, func(catalog.BackendState, catalog.Usage) error { return nil }); err != nil {
+		return err
+	}
+	return f.awaitSecret(ctx, r.Name, config)
+}
+
+// awaitSecret gives the watch some time to bring a secret, so that the next status shows it.
+func (f *Manager) awaitSecret(ctx context.Context, name string, want backend.Config) error {
+	waitCtx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	for f.Secrets.Backends()[name] != want && wait.Sleep(waitCtx, 10*time.Millisecond) {
+	}
+	return f.Refresh(ctx)
+}
+
+// Drain begins or cancels the move of all copies away from a store.
+func (f *Manager) Drain(ctx context.Context, r objects.DrainRequest) error {
+	state := catalog.BackendDraining
+	if r.Cancel {
+		state = catalog.BackendActive
+	}
+	err := f.Catalog.SetBackendState(ctx, r.Name, state, func(was catalog.BackendState, after catalog.Usage) error {
+		switch {
+		case was == catalog.BackendRemoved:
+			return secret.Errorf(secret.CodeConflict, "store %s was removed; to use it again, run: spikectl object store add", r.Name)
+		case r.Cancel:
+			return nil
+		}
+		return checkCanSpareBackend(after, r.Name)
+	})
+	if err != nil {
+		return err
+	}
+	return f.Refresh(ctx)
+}
+
+// checkCanSpareBackend returns an error if the active stores cannot stand in for one.
+func checkCanSpareBackend(u catalog.Usage, name string) error {
+	var unmet []string
+	for _, rule := range u.Rules {
+		if rule.Allows(u.Backends[name].Location) && !u.Backends.CanSatisfy(rule) {
+			unmet = append(unmet, rule.String())
+		}
+	}
+	if !u.Backends.CanSatisfy(placement.Rule{}) {
+		unmet = append(unmet, "the backup of the catalogue")
+	}
+	if len(unmet) > 0 {
+		return secret.Errorf(secret.CodeConflict, "without %s there are too few stores for %s; add another store first: spikectl object store add",
+			name, strings.Join(unmet, ", and for "))
+	}
+	return nil
+}
+
+// Remove ends the use of a store, and deletes its secret. It deletes nothing in the store.
+func (f *Manager) Remove(ctx context.Context, r objects.RemoveRequest) error {
+	err := f.Catalog.SetBackendState(ctx, r.Name, catalog.BackendRemoved, func(was catalog.BackendState, after catalog.Usage) error {
+		switch held := usageOfBackend(after, r.Name); {
+		case r.Force || was == catalog.BackendRemoved:
+			return nil
+		case was == catalog.BackendActive || held.blobs > 0 || f.Backup.UsesBackend(r.Name):
+			return secret.Errorf(secret.CodeConflict, "store %s is not drained: it has copies of %d blobs, and the only copy of %d; "+
+				"run first, even if the store is lost: spikectl object store drain %[1]s --wait", r.Name, held.blobs, held.soleCopies)
+		}
+		return checkCanSpareBackend(after, r.Name)
+	})
+	_, hasSecret := f.Secrets.Backends()[r.Name]
+	if isProbing := hasSecret && secret.CodeOf(err) == secret.CodeNotFound; err != nil && !isProbing {
+		return err
+	}
+	if err := f.Secrets.DeleteBackend(ctx, r.Name); err != nil {
+		return err
+	}
+	return f.awaitSecret(ctx, r.Name, backend.Config{})
+}
+
+// backendUsage are the copies in one store.
+type backendUsage struct {
+	blobs, bytes int64
+	soleCopies   int64 // blobs whose other stores were all removed
+}
+
+func usageOfBackend(u catalog.Usage, name string) (h backendUsage) {
+	for _, p := range u.Placements {
+		if !slices.Contains(p.Backends, name) {
+			continue
+		}
+		h.blobs, h.bytes = h.blobs+p.Blobs, h.bytes+p.Bytes
+		if !slices.ContainsFunc(p.Backends, func(other string) bool { return other != name && u.Backends[other].State != catalog.BackendRemoved }) {
+			h.soleCopies += p.Blobs
+		}
+	}
+	return h
+}

@@ -1,0 +1,177 @@
+// Package backendmanager looks after the stores as they come, fail and go.
+//
+// The credentials of a store are in the Nexus cluster, and its state is in the catalogue. The package
+// follows both, and tells package blob which stores to use. It guarantees:
+//
+//   - A store gets no blob before it has passed a probe.
+//   - A store gets no blob while its secret names another place than the catalogue does.
+//   - A store whose secret is deleted gets no new request.
+//   - Unless it is forced, no drain or removal leaves a bucket or a blob below its class.
+package backendmanager
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/internal/wait"
+)
+
+const (
+	// refreshInterval is the time between two looks at the states in the catalogue.
+	refreshInterval = time.Second
+	// Times between two checks of a good store, and of any other.
+	healthyCheckInterval   = time.Minute
+	unhealthyCheckInterval = 3 * time.Second
+)
+
+// CredentialStore keeps the credentials of the stores.
+type CredentialStore interface {
+	Backends() map[string]backend.Config
+	BackendsChanged() <-chan struct{}
+	BackendConfigFor(objects.AddRequest) (backend.Config, error)
+	PutBackend(context.Context, objects.AddRequest) error
+	DeleteBackend(ctx context.Context, name string) error
+}
+
+// Manager is safe for concurrent use.
+type Manager struct {
+	Secrets CredentialStore
+	Catalog *catalog.Catalog
+	Blobs   *blob.Store
+	Backup  interface{ UsesBackend(store string) bool }
+	Log     *slog.Logger
+
+	refreshMu sync.Mutex // held by Refresh, so that older states never replace newer ones
+
+	mu       sync.Mutex // guards the next fields, and those of the members
+	records  catalog.BackendMap
+	backends map[string]*trackedBackend
+}
+
+// trackedBackend is a store that has a secret.
+type trackedBackend struct {
+	client       *backend.Client
+	checking     bool
+	lastChecked  time.Time
+	lastErr      error          // result of the last check or probe
+	loggedHealth backend.Health // health that the log has last named
+}
+
+// Refresh reads the states of the stores, and applies them.
+func (f *Manager) Refresh(ctx context.Context) error {
+	f.refreshMu.Lock()
+	defer f.refreshMu.Unlock()
+	states, err := f.Catalog.Backends(ctx)
+	if err != nil {
+		return err
+	}
+	f.mu.Lock()
+	f.records = states
+	f.mu.Unlock()
+	f.publishBackends()
+	return nil
+}
+
+// publishBackends gives the current secrets and the last known states to package blob.
+func (f *Manager) publishBackends() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	members, usable := map[string]*trackedBackend{}, map[string]blob.Backend{}
+	for name, config := range f.Secrets.Backends() {
+		m := f.backends[name]
+		if m == nil || m.client.Config() != config {
+			m = &trackedBackend{client: backend.NewClient(config)}
+		}
+		active := f.records[name].State == catalog.BackendActive && f.records.CheckLocationUnchanged(config.Location, config.Bucket) == nil
+		members[name], usable[name] = m, blob.Backend{Client: m.client, Active: active}
+	}
+	f.Blobs.SetBackends(usable)
+	for name, m := range f.backends {
+		if members[name] != m {
+			m.client.Close()
+		}
+	}
+	f.backends = members
+}
+
+// ProbeNewBackends probes the stores that the catalogue does not know yet, and waits for the results.
+func (f *Manager) ProbeNewBackends(ctx context.Context) {
+	var probes sync.WaitGroup
+	f.startHealthChecks(ctx, &probes, true)
+	probes.Wait()
+}
+
+// Run follows the stores and checks their health, until ctx ends.
+func (f *Manager) Run(ctx context.Context) {
+	var work sync.WaitGroup
+	defer work.Wait()
+	work.Go(func() { // apart from the loop below, so that a database that hangs delays no revocation
+		for wait.Sleep(ctx, refreshInterval) {
+			_ = f.Refresh(ctx) // requests and the backup report a database that fails
+			f.startHealthChecks(ctx, &work, false)
+		}
+	})
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-f.Secrets.BackendsChanged():
+			f.publishBackends()
+		}
+	}
+}
+
+// startHealthChecks starts the checks and probes that are due.
+func (f *Manager) startHealthChecks(ctx context.Context, work *sync.WaitGroup, onlyNew bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for name, m := range f.backends {
+		state, known := f.records[name]
+		health, interval := m.client.Health(), unhealthyCheckInterval
+		if known && (health == backend.HealthGood || health == backend.HealthCorrupting && m.lastErr == nil) {
+			interval = healthyCheckInterval
+		}
+		if health != m.loggedHealth {
+			f.Log.Warn("the health of a store has changed", "store", name, "health", health.String(), "previous", m.loggedHealth.String())
+			m.loggedHealth = health
+		}
+		if m.checking || time.Since(m.lastChecked) < interval || state.State == catalog.BackendRemoved || known && onlyNew {
+			continue
+		}
+		m.checking = true
+		work.Go(func() { f.checkHealth(ctx, m, known) })
+	}
+}
+
+func (f *Manager) checkHealth(ctx context.Context, m *trackedBackend, known bool) {
+	var err error
+	if known {
+		err = m.client.CheckHealth(ctx)
+	} else {
+		err = f.probeAndRegister(ctx, m.client)
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if err != nil && m.lastErr == nil && ctx.Err() == nil {
+		f.Log.Warn("a store failed its check; retrying in 3 s", "store", m.client.Name, "error", err)
+	}
+	m.checking, m.lastChecked, m.lastErr = false, time.Now(), err
+}
+
+// probeAndRegister probes a store that has only a secret so far, and records it.
+func (f *Manager) probeAndRegister(ctx context.Context, store *backend.Client) error {
+	capabilities, err := f.probe(ctx, store)
+	if err != nil {
+		return err
+	}
+	if err := f.Catalog.RegisterBackend(ctx, store.Location, store.Config().Bucket, capabilities); err != nil {
+		return err
+	}
+	return f.Refresh(ctx)
+}

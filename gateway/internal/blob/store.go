@@ -1,0 +1,135 @@
+// Package blob keeps encrypted, immutable blobs in several S3 stores.
+//
+// A body is cut into segments. Each segment is encrypted once, and sent to all chosen stores from one
+// buffer of a fixed pool. A read streams from one store, and goes on at another if that one fails.
+//
+// The package assumes nothing about the stores: one may be away, slow, or answer wrong bytes. It
+// guarantees:
+//
+//   - A store sees random names and ciphertext.
+//   - Only the function spread sends blobs, and only to stores that their rule allows.
+//   - Write returns after a quorum of stores has every segment, and the body has ended well.
+//   - No byte is given out before it was authenticated.
+//   - Each copy has a name of its own, which is written once.
+package blob
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+)
+
+// Errors of the methods.
+var (
+	ErrTooFewCopies = errors.New("too few stores took a copy")
+	ErrNoGoodCopy   = errors.New("no store returned a good copy")
+	ErrNoFreeBuffer = errors.New("all buffers are in use")
+)
+
+// SegmentSize is the greatest number of plaintext bytes in a blob.
+const SegmentSize = 8 << 20
+
+// deleteTimeout is the longest time for the deletion of an unneeded copy. A sweep finds what is left.
+const deleteTimeout = 10 * time.Second
+
+// Backend is a store that may be read.
+type Backend struct {
+	*backend.Client
+	Active bool // whether it takes new copies
+}
+
+// Store is safe for concurrent use.
+type Store struct {
+	catalogOrigin uint32
+	log           *slog.Logger
+	pool          *bufferPool
+	backends      atomic.Pointer[map[string]Backend] // by name; a map is never changed
+	background    sync.WaitGroup                     // copies that are still sent or deleted in the background
+}
+
+// New returns a set without stores. origin is that of the catalogue, and memory the number of bytes
+// for buffers.
+func New(origin uint32, memory int64, log *slog.Logger) *Store {
+	s := &Store{catalogOrigin: origin, log: log, pool: newBufferPool(memory)}
+	s.SetBackends(nil)
+	return s
+}
+
+// SetBackends replaces the stores. The caller must not change the map afterwards.
+func (s *Store) SetBackends(members map[string]Backend) { s.backends.Store(&members) }
+
+// Backends returns the stores by name. The caller must not change the map.
+func (s *Store) Backends() map[string]Backend { return *s.backends.Load() }
+
+// Close waits for copies that are still sent or deleted.
+func (s *Store) Close() { s.background.Wait() }
+
+// writableBackends returns the active stores, the healthy ones first. Among equals the order is random, so
+// that they fill up evenly.
+func (s *Store) writableBackends() (stores []*backend.Client) {
+	for _, m := range s.Backends() {
+		if m.Active {
+			stores = append(stores, m.Client)
+		}
+	}
+	rand.Shuffle(len(stores), func(i, j int) { stores[i], stores[j] = stores[j], stores[i] })
+	slices.SortStableFunc(stores, func(a, b *backend.Client) int { return cmp.Compare(a.Health(), b.Health()) })
+	return stores
+}
+
+// replica is a store with its copy of one blob.
+type replica struct {
+	Backend
+	copy       catalog.Copy
+	objectName string // name of the copy in the store
+}
+
+// replicasOf returns the stores that have a copy, the healthy and fast ones first.
+func (s *Store) replicasOf(folder Folder, b catalog.Blob) (list []replica) {
+	members := s.Backends()
+	for _, c := range b.Copies {
+		if m, ok := members[c.Backend]; ok {
+			list = append(list, replica{m, c, CopyName{folder, b.ID, c.Tag}.String()})
+		}
+	}
+	slices.SortFunc(list, func(a, b replica) int {
+		return cmp.Or(cmp.Compare(a.Health(), b.Health()), cmp.Compare(a.Latency(), b.Latency()))
+	})
+	return list
+}
+
+// DeleteAsync deletes blobs in the background. The caller must be sure that the catalogue does not have
+// them, and never will.
+func (s *Store) DeleteAsync(folder Folder, blobs []catalog.Blob) {
+	s.background.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), deleteTimeout)
+		defer cancel()
+		for i := 0; i < len(blobs) && ctx.Err() == nil; i++ {
+			s.Delete(folder, blobs[i])
+		}
+	})
+}
+
+// Delete deletes the copies of a blob, as far as their stores answer.
+func (s *Store) Delete(folder Folder, b catalog.Blob) {
+	ctx, cancel := context.WithTimeout(context.Background(), deleteTimeout)
+	defer cancel()
+	var all sync.WaitGroup
+	for _, h := range s.replicasOf(folder, b) {
+		all.Go(func() {
+			if err := h.Delete(ctx, h.objectName); err != nil {
+				s.log.Debug("an unneeded copy stays until a sweep", "store", h.Name, "name", h.objectName, "error", err)
+			}
+		})
+	}
+	all.Wait()
+}

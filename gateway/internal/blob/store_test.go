@@ -1,0 +1,183 @@
+package blob_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"testing/iotest"
+
+	"pgregory.net/rapid"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
+	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
+)
+
+var check = testkit.NoError
+
+// fakeIndex has one blob.
+type fakeIndex struct{ blob catalog.Blob }
+
+func (i fakeIndex) Blob(context.Context, catalog.BlobID) (catalog.Blob, error) { return i.blob, nil }
+func (fakeIndex) MarkForRepair(context.Context, catalog.Blob) error            { return nil }
+
+func TestBlobs(t *testing.T) {
+	r, body := testkit.NewStorage(t, "de-1", "de-2", "ch-1", "us-1"), testkit.RandomBytes(5<<16+7)
+	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Key: blob.NewKey(), Rule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"}}
+	write := func(t *testing.T) blob.WriteResult {
+		c, err := r.Blobs.Write(t.Context(), to, bytes.NewReader(body), int64(len(body)))
+		check(t, err)
+		return c
+	}
+	read := func(c blob.WriteResult, from, end int) ([]byte, error) {
+		reader, err := r.Blobs.Read(t.Context(), blob.ReadSource{Folder: to.Folder, Index: fakeIndex{c.Blobs[0]}, Key: to.Key, Segments: c.Segments}, int64(from), int64(end-from))
+		if err != nil {
+			return nil, err
+		}
+		defer reader.Close()
+		return io.ReadAll(reader)
+	}
+	file := func(c blob.WriteResult, i int) string {
+		one := c.Blobs[0].Copies[i]
+		return filepath.Join(r.Backends[one.Backend].Data, "blobs", blob.CopyName{Folder: to.Folder, Blob: c.Blobs[0].ID, Tag: one.Tag}.String())
+	}
+	edit := func(path string, change func([]byte) []byte) {
+		data, err := os.ReadFile(path)
+		check(t, errors.Join(err, os.WriteFile(path, change(data), 0o600)))
+	}
+
+	t.Run("EachChunkNeedsOneGoodCopy", func(t *testing.T) {
+		c := write(t)
+		for i := range 3 {
+			edit(file(c, i), func(data []byte) []byte { data[(i+1)*70000]++; return data })
+		}
+		rapid.Check(t, func(r *rapid.T) {
+			from := rapid.IntRange(0, len(body)).Draw(r, "from")
+			end := len(body) - rapid.IntRange(0, len(body)-from).Draw(r, "left out")
+			if got, err := read(c, from, end); err != nil || !bytes.Equal(got, body[from:end]) {
+				r.Fatalf("%d bytes, %v", len(got), err)
+			}
+		})
+	})
+
+	t.Run("NoWrongByteIsGivenOut", func(t *testing.T) {
+		foreign, err := os.ReadFile(file(write(t), 0))
+		check(t, err)
+		const chunk = 1<<16 + 16
+		for name, change := range map[string]func([]byte) []byte{
+			"another blob":     func([]byte) []byte { return foreign },
+			"a repeated chunk": func(data []byte) []byte { copy(data[2*chunk:], data[:chunk]); return data },
+			"a missing end":    func(data []byte) []byte { return data[:5*chunk] },
+		} {
+			c := write(t)
+			for i := range 3 {
+				edit(file(c, i), change)
+			}
+			if got, err := read(c, 0, len(body)); !errors.Is(err, blob.ErrNoGoodCopy) || !bytes.HasPrefix(body, got) {
+				t.Errorf("%s: %d bytes, %v", name, len(got), err)
+			}
+			if _, _, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); !errors.Is(err, blob.ErrNoGoodCopy) {
+				t.Errorf("%s is repaired: %v", name, err)
+			}
+		}
+	})
+
+	t.Run("ReadsLeaveStoresThatHang", func(t *testing.T) {
+		c := write(t)
+		for _, fault := range []s3server.Fault{s3server.Hang, s3server.HangInBody, s3server.TruncatedBody} {
+			for _, names := range [][]string{{"de-1", "de-2"}, {"de-2", "ch-1"}} {
+				for _, name := range names {
+					r.Backends[name].SetRules(s3server.Rule{Fault: fault})
+				}
+				if got, err := read(c, 0, len(body)); err != nil || !bytes.Equal(got, body) {
+					t.Errorf("%s: %d bytes, %v", fault, len(got), err)
+				}
+				for _, name := range names {
+					r.Backends[name].SetRules()
+				}
+			}
+		}
+	})
+
+	t.Run("ARepairStaysWithinTheLock", func(t *testing.T) {
+		c := write(t)
+		check(t, os.Remove(file(c, 0)))
+		r.Backends["ch-1"].SetRules(s3server.Rule{Fault: s3server.Full, Method: "PUT"})
+		if _, _, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); !errors.Is(err, blob.ErrTooFewCopies) || r.Backends["us-1"].AccessLogContains(t, "objects") {
+			t.Errorf("a repair without room at home: %v", err)
+		}
+		r.Backends["ch-1"].SetRules()
+		r.Backends["de-1"].SetRules(s3server.Rule{Fault: s3server.Internal})
+		defer r.Backends["de-1"].SetRules()
+		was := c.Blobs[0].Copies
+		if now, verified, err := r.Blobs.Repair(t.Context(), c.Blobs[0]); err != nil || verified || now[0] == was[0] || !slices.Equal(now[1:], was[1:]) {
+			t.Errorf("%v became %v, %t, %v", was, now, verified, err)
+		}
+	})
+
+	t.Run("ABodyMustEndWell", func(t *testing.T) {
+		for want, reader := range map[error]io.Reader{
+			io.ErrUnexpectedEOF:   bytes.NewReader(body[:9]),
+			blob.ErrBodyTooLong:   bytes.NewReader(body[:11]),
+			errors.ErrUnsupported: iotest.DataErrReader(io.MultiReader(bytes.NewReader(body[:10]), iotest.ErrReader(errors.ErrUnsupported))),
+		} {
+			if _, err := r.Blobs.Write(t.Context(), to, reader, 10); !errors.Is(err, want) {
+				t.Errorf("%v instead of %v", err, want)
+			}
+		}
+	})
+
+	t.Run("OneTenantLeavesBuffersToOthers", func(t *testing.T) {
+		slow := to
+		slow.Tenant = "slow"
+		var uploads sync.WaitGroup
+		defer uploads.Wait()
+		reading := make(chan struct{}, 8)
+		for range cap(reading) {
+			reader, writer := io.Pipe()
+			defer writer.Close()
+			uploads.Go(func() { r.Blobs.Write(t.Context(), slow, reader, 1<<20) })
+			uploads.Go(func() { writer.Write([]byte{0}); reading <- struct{}{} })
+		}
+		for range 3 {
+			<-reading
+		}
+		write(t)
+	})
+
+	// The bytes were made by another implementation, from the description in cipher.go.
+	t.Run("GoldenBlob", func(t *testing.T) {
+		golden, err := os.ReadFile("testdata/blob") // the encrypted key, then the blob
+		check(t, err)
+		to.Key = blob.Key{1, 2, 3}
+		id, where := catalog.BlobID{4, 5, 6}, catalog.Copy{Backend: "de-1", Tag: catalog.CopyTag{Origin: 7, Hour: 8, Random: 9}}
+		path := filepath.Join(r.Backends["de-1"].Data, "blobs/objects/00000007/00000008/04050600000000000000000000000000-00000009")
+		check(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, golden[48:], 0o600)))
+		c := blob.WriteResult{Blobs: []catalog.Blob{{ID: id, Copies: []catalog.Copy{where}}}, Segments: []catalog.Segment{{Blob: id, Size: 65541, WrappedKey: [48]byte(golden)}}}
+		if got, err := read(c, 0, 65541); err != nil || !bytes.Equal(got, bytes.Repeat([]byte("x"), 65541)) || to.Key.ID() != 2343635879614139731 {
+			t.Errorf("%d bytes, key %d, %v", len(got), to.Key.ID(), err)
+		}
+	})
+}
+
+func FuzzParseName(f *testing.F) {
+	f.Add("objects/00000007/00000008/04050600000000000000000000000000-00000009", uint32(1))
+	f.Fuzz(func(t *testing.T, text string, number uint32) {
+		if name, ok := blob.ParseCopyName(text); ok && name.String() != text {
+			t.Errorf("%q became %q", text, name)
+		}
+		want := blob.CopyName{Folder: blob.BackupsFolder, Tag: catalog.CopyTag{Origin: number, Hour: ^number, Random: number * 7}}
+		copy(want.Blob[:], text)
+		if got, ok := blob.ParseCopyName(want.String()); !ok || got != want {
+			t.Errorf("%q became %q", want, got)
+		}
+	})
+}

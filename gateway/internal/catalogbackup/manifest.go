@@ -1,0 +1,101 @@
+package catalogbackup
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// A new dump is due after dumpInterval, after maxParts, or when the changes have more statements than both
+// the dump and minStatementsForNewDump.
+const (
+	dumpInterval            = 24 * time.Hour
+	maxParts                = 200
+	minStatementsForNewDump = 100_000
+)
+
+// ManifestStore keeps the head durably.
+type ManifestStore interface {
+	// BackupManifest returns the current head and its version, which is 0 if there is none yet.
+	BackupManifest(context.Context) (text string, version secret.Version, err error)
+	// SetBackupManifest replaces the given version of the head, or fails with secret.CodeConflict.
+	SetBackupManifest(ctx context.Context, text string, version secret.Version) error
+	// BackupManifestChanged signals changes of the head.
+	BackupManifestChanged() <-chan struct{}
+}
+
+// manifest describes the backup.
+type manifest struct {
+	Catalog string `json:"catalogue"`        // id of the only catalogue that may be used
+	Parts   []part `json:"pieces,omitempty"` // a dump, then the changes since
+
+	version secret.Version
+}
+
+// lastPart returns the last piece, whose Point is the state that the backup restores.
+func (h manifest) lastPart() part {
+	if len(h.Parts) == 0 {
+		return part{}
+	}
+	return h.Parts[len(h.Parts)-1]
+}
+
+// needsDump reports whether a dump should replace the pieces.
+func (h manifest) needsDump(stores *blob.Store) bool {
+	members, changes := stores.Backends(), 0
+	for i, p := range h.Parts {
+		if i > 0 {
+			changes += p.Statements
+		}
+		age, isLeaving := time.Since(p.Created), func(name string) bool { return !members[name].Active }
+		if age > dumpInterval || p.canAddCopies(members) && (i > 0 || age > time.Minute) || slices.ContainsFunc(p.Backends, isLeaving) ||
+			i >= maxParts || changes > max(h.Parts[0].Statements, minStatementsForNewDump) {
+			return true
+		}
+	}
+	return false
+}
+
+// canAddCopies reports whether a lock is missing, or whether the good stores would now take more copies.
+func (p part) canAddCopies(members map[string]blob.Backend) bool {
+	var good []placement.Location
+	for _, m := range members {
+		if m.Active && m.Health() == backend.HealthGood {
+			good = append(good, m.Client.Location)
+		}
+	}
+	for lock, copies := range p.UnderReplicated {
+		for _, class := range fallbackClasses {
+			if _, ok := (placement.Rule{Class: class, Lock: lock}).Choose(good); copies == 0 || ok && class.Copies > copies {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func readManifest(ctx context.Context, heads ManifestStore) (h manifest, err error) {
+	var text string
+	if text, h.version, err = heads.BackupManifest(ctx); err != nil || h.version == 0 {
+		return h, err
+	}
+	if json.Unmarshal([]byte(text), &h) != nil || h.Catalog == "" {
+		return h, errors.New("the secret with the head of the catalogue's backup is not understood; bring back the last version that a gateway wrote")
+	}
+	return h, nil
+}
+
+func (h manifest) write(ctx context.Context, heads ManifestStore) error {
+	text, err := json.Marshal(h)
+	if err != nil {
+		return err
+	}
+	return heads.SetBackupManifest(ctx, string(text), h.version)
+}

@@ -1,0 +1,254 @@
+// Package nexuscache gets everything secret that a gateway needs from the Nexus cluster.
+//
+// These are the secrets below the gateway's prefix. Operators write the first four, gateways the rest:
+//
+//	stores/NAME      endpoint, access, secret, provider, region, country; bucket, signing-region, authorities
+//	keys/ID          secret, tenant, right; countries, class
+//	workloads/NAME   spiffeid, tenant, right; countries, class
+//	database         url of PostgreSQL, if the catalogue is there
+//	buckets/NAME/ID  key that encrypts the objects of a bucket
+//	sessions         key for temporary credentials
+//	namespace        key for hashed names
+//	catalogue        head of the catalogue's backup
+//
+// The package keeps them in memory only. It guarantees:
+//
+//   - Every change in the cluster is followed, except for database and namespace.
+//   - After MaxStaleness without the cluster no caller is accepted, because a revocation could be missing.
+//   - A key that was deleted is never replaced by a new one.
+package nexuscache
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/backend"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+const (
+	// MaxStaleness is the longest time without the cluster during which callers are accepted.
+	MaxStaleness = 5 * time.Minute
+	// contactCheckInterval is the time between two checks that the cluster still answers.
+	contactCheckInterval = 20 * time.Second
+	// retryDelay is the pause after an error.
+	retryDelay = time.Second
+)
+
+// ErrStale means that the cluster has not answered for longer than MaxStaleness.
+var ErrStale = errors.New("no contact to the Nexus cluster; credentials cannot be checked")
+
+// Cache holds the secrets of a gateway. It is safe for concurrent use.
+type Cache struct {
+	client      *client.Client
+	prefix      string
+	log         *slog.Logger
+	nameHashKey []byte
+	watcher     *client.Watcher // used by Run only; nil if a change may have been missed
+	// Both have capacity 1, and signal changes.
+	manifestChanged, backendsChanged chan struct{}
+
+	mu          sync.RWMutex // guards the next fields
+	secrets     *cachedSecrets
+	lastContact time.Time // last time at which no change was missed
+}
+
+// cachedSecrets are the secrets that are followed, by the rest of their paths.
+type cachedSecrets struct {
+	backends   map[string]backend.Config
+	accessKeys map[string]accessKey
+	workloads  map[string]workloadGrant
+	bucketKeys map[string]blob.Key
+	sessionKey authz.SessionKey
+	invalid    map[string]string // messages about secrets that are ignored
+}
+
+// Open reads the secrets below prefix, and creates the keys that a first gateway needs. The caller must
+// then call Run.
+func Open(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) (s *Cache, err error) {
+	s = &Cache{client: c, prefix: strings.Trim(prefix, "/") + "/", log: log,
+		manifestChanged: make(chan struct{}, 1), backendsChanged: make(chan struct{}, 1)}
+	if s.nameHashKey, err = s.ensureKey(ctx, "namespace"); err != nil {
+		return nil, err
+	}
+	// An operator may have deleted this one on purpose, to end all sessions.
+	if _, err := s.ensureKey(ctx, "sessions"); err != nil && !errors.Is(err, errDeleted) {
+		return nil, err
+	}
+	return s, s.loadAll(ctx)
+}
+
+// get returns the fields of a secret, or nil if it does not exist or was deleted.
+func (s *Cache) get(ctx context.Context, name string) (map[string]string, error) {
+	fields, _, err := s.client.Get(ctx, s.prefix+name, 0)
+	switch {
+	case secret.CodeOf(err) == secret.CodeNotFound:
+		return nil, nil
+	case err != nil:
+		return nil, fmt.Errorf("reading %s%s: %w", s.prefix, name, err)
+	}
+	return fields, nil
+}
+
+// loadAll reads all secrets, and begins a watch that misses no change since.
+func (s *Cache) loadAll(ctx context.Context) error {
+	begin := time.Now()
+	watcher, err := s.client.Watch(ctx, client.WatchOptions{Prefix: s.prefix})
+	if err != nil {
+		return fmt.Errorf("watching %s: %w", s.prefix, err)
+	}
+	fresh := &cachedSecrets{backends: map[string]backend.Config{}, accessKeys: map[string]accessKey{},
+		workloads: map[string]workloadGrant{}, bucketKeys: map[string]blob.Key{}, invalid: map[string]string{}}
+	for path, err := range s.client.Names(ctx, types.ListRequest{Prefix: s.prefix}) {
+		if err != nil {
+			return fmt.Errorf("listing %s: %w", s.prefix, err)
+		}
+		if err := s.reloadSecret(ctx, fresh, path); err != nil {
+			return err
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.secrets, s.lastContact, s.watcher = fresh, begin, watcher
+	notify(s.backendsChanged)
+	return nil
+}
+
+// reloadSecret reads one secret into settings.
+func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path string) error {
+	name := strings.TrimPrefix(path, s.prefix)
+	if name == backupManifestSecret {
+		notify(s.manifestChanged)
+		return nil
+	}
+	fields, err := s.get(ctx, name)
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch kind, rest, _ := strings.Cut(name, "/"); {
+	case kind == "stores":
+		err = setOrDelete(into.backends, rest, fields, func(f map[string]string) (backend.Config, error) { return s.parseBackend(rest, f) })
+		notify(s.backendsChanged)
+	case kind == "keys":
+		err = setOrDelete(into.accessKeys, rest, fields, parseAccessKey)
+	case kind == "workloads":
+		if err = setOrDelete(into.workloads, rest, fields, parseWorkload); err != nil {
+			// A mistyped grant gives nothing. Without an entry, a wider grant would apply instead.
+			invalid, _ := parseWorkload(fields)
+			into.workloads[rest] = workloadGrant{idOrPrefix: invalid.idOrPrefix}
+		}
+	case kind == "buckets":
+		err = setOrDelete(into.bucketKeys, rest, fields, parseBucketKey)
+	case name == "sessions":
+		if into.sessionKey = nil; fields != nil {
+			into.sessionKey, err = parseKey(fields)
+		}
+	}
+	if delete(into.invalid, path); err != nil {
+		s.log.Warn("a secret is not valid, and gives nothing", "path", path, "reason", err)
+		into.invalid[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
+	}
+	return nil
+}
+
+// setOrDelete replaces one entry. A secret that is deleted or not valid leaves none.
+func setOrDelete[T any](m map[string]T, name string, fields map[string]string, parse func(map[string]string) (T, error)) error {
+	if delete(m, name); fields == nil {
+		return nil
+	}
+	value, err := parse(fields)
+	if err == nil {
+		m[name] = value
+	}
+	return err
+}
+
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// Run follows the changes of the secrets until ctx ends.
+func (s *Cache) Run(ctx context.Context) {
+	for ctx.Err() == nil {
+		step := s.applyNextChanges
+		if s.watcher == nil {
+			step = s.loadAll
+		}
+		if err := step(ctx); err != nil && ctx.Err() == nil {
+			s.log.Warn("following the secrets failed; reading them all again in 1 s", "error", err)
+			s.watcher = nil
+			wait.Sleep(ctx, retryDelay)
+		}
+	}
+}
+
+// applyNextChanges waits for the next changes, and applies them.
+func (s *Cache) applyNextChanges(ctx context.Context) error {
+	wait, cancel := context.WithTimeout(ctx, contactCheckInterval)
+	defer cancel()
+	begin := time.Now()
+	events, err := s.watcher.Next(wait)
+	if err != nil && wait.Err() != nil {
+		// Nothing has changed, or no peer has answered. A read fails in the second case.
+		_, err = s.get(ctx, backupManifestSecret)
+	}
+	for _, event := range events {
+		if err == nil {
+			err = s.reloadSecret(ctx, s.secrets, event.Path)
+		}
+	}
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lastContact = begin
+	return nil
+}
+
+// CheckFresh returns ErrStale if callers are refused.
+func (s *Cache) CheckFresh() error {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if time.Since(s.lastContact) > MaxStaleness {
+		return ErrStale
+	}
+	return nil
+}
+
+// Alarms says what an operator has to mend.
+func (s *Cache) Alarms() (alarms []string) {
+	if err := s.CheckFresh(); err != nil {
+		alarms = append(alarms, err.Error()+"; see: spikectl status")
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return append(alarms, slices.Sorted(maps.Values(s.secrets.invalid))...)
+}
+
+// rejectUnknownFields returns an error if there are other fields. A mistyped limit must not be ignored.
+func rejectUnknownFields(fields map[string]string, known ...string) error {
+	for name := range fields {
+		if !slices.Contains(known, name) {
+			return fmt.Errorf("it has an unknown field; it can have %s", strings.Join(known, ", "))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,242 @@
+package s3api
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/valyala/fasthttp"
+	"github.com/versity/versitygw/auth"
+	"github.com/versity/versitygw/s3api/middlewares"
+	"github.com/versity/versitygw/s3api/utils"
+	"github.com/versity/versitygw/s3err"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/policy/s3policy"
+)
+
+// signingKeyProvider gives the library what it checks signatures with.
+type signingKeyProvider struct {
+	auth.IAMServiceSingle // refuses to manage users
+	secrets               Secrets
+}
+
+// DeriveSigningKey implements auth.SigningKeyProvider. The library does not authorise admins.
+func (a signingKeyProvider) DeriveSigningKey(id, token, date, region, service string) ([]byte, auth.Account, error) {
+	_, secret, err := a.secrets.LookupCaller(id, token)
+	if err == authz.ErrUnknownAccessKey {
+		return nil, auth.Account{}, auth.ErrNoSuchUser
+	} else if err != nil {
+		return nil, auth.Account{}, toS3Error(err)
+	}
+	key := []byte("AWS4" + secret) // as Signature Version 4 defines it
+	for _, scope := range []string{date, region, service, "aws4_request"} {
+		key = authz.MAC(key, scope)
+	}
+	return key, auth.Account{Access: id, SessionToken: token, Role: auth.RoleAdmin}, nil
+}
+
+// ResolveAccounts returns the principals of a policy that are not valid. It does not say which exist,
+// because the library asks before the caller is authorised.
+func (signingKeyProvider) ResolveAccounts(principals []string) ([]string, error) {
+	return slices.DeleteFunc(principals, func(p string) bool { return s3policy.CheckPrincipal(p) == nil }), nil
+}
+
+// Keys for what is kept with a request.
+type (
+	auditedKey      struct{} // set once a decision is on record
+	cachedBucketKey struct{} // the *bucket that was read last
+)
+
+// bucketWithPolicy is a bucket with its parsed policy.
+type bucketWithPolicy struct {
+	catalog.Bucket
+	policy *s3policy.Policy
+}
+
+// authorizedRequest is a request that has passed the door.
+type authorizedRequest struct {
+	*handler
+	httpCtx      *fasthttp.RequestCtx
+	caller       authz.Caller
+	bucket       *bucketWithPolicy
+	key, version string // object that the request is about, if any
+}
+
+// lookupBucket returns a bucket. A request reads it only once.
+func (o *handler) lookupBucket(ctx context.Context, name string) (b *bucketWithPolicy, err error) {
+	if b, ok := ctx.Value(cachedBucketKey{}).(*bucketWithPolicy); ok && b.Name == name {
+		return b, nil
+	}
+	b = &bucketWithPolicy{}
+	if b.Bucket, err = o.Catalog.Bucket(o.ctx, name); err == catalog.ErrNoBucket {
+		return nil, s3err.GetBucketErr(s3err.ErrNoSuchBucket, name)
+	} else if err == nil && b.Policy != "" {
+		b.policy, err = s3policy.Parse([]byte(b.Policy))
+	}
+	if err != nil {
+		return nil, err
+	}
+	ctx.(*fasthttp.RequestCtx).SetUserValue(cachedBucketKey{}, b)
+	return b, nil
+}
+
+// authenticate finds the caller that signed the request.
+func (o *handler) authenticate(ctx context.Context) (c *authorizedRequest, err error) {
+	account, _ := ctx.Value(string(utils.ContextKeyAccount)).(auth.Account)
+	if account.Access == "" {
+		return nil, errDenied
+	}
+	c = &authorizedRequest{handler: o, httpCtx: ctx.(*fasthttp.RequestCtx)}
+	c.caller, _, err = o.Secrets.LookupCaller(account.Access, account.SessionToken)
+	return c, err
+}
+
+// authorizeObject is the door of every operation on a bucket and its objects.
+func (o *handler) authorizeObject(ctx context.Context, action authz.Action, name, key, version string) (*authorizedRequest, error) {
+	c, err := o.authenticate(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if c.bucket, err = o.lookupBucket(ctx, name); err != nil {
+		return nil, err
+	}
+	c.key, c.version = key, version
+	return c, c.authorize(action)
+}
+
+// authorizeBucket is authorizeObject for the bucket itself.
+func (o *handler) authorizeBucket(ctx context.Context, action authz.Action, name string) (*authorizedRequest, error) {
+	return o.authorizeObject(ctx, action, name, "", "")
+}
+
+// authorizeTenant is the door of the operations that need no bucket to exist.
+func (o *handler) authorizeTenant(ctx context.Context, action authz.Action, name string) (*authorizedRequest, error) {
+	c, err := o.authenticate(ctx)
+	if err != nil {
+		return nil, err
+	}
+	c.bucket = &bucketWithPolicy{Bucket: catalog.Bucket{Name: name, Tenant: c.caller.Tenant}}
+	return c, c.authorize(action)
+}
+
+// versionedActions are the actions that have another name if the request names a version.
+var versionedActions = []authz.Action{"GetObject", "DeleteObject", "GetObjectAttributes", "GetObjectTagging", "PutObjectTagging", "DeleteObjectTagging"}
+
+// authorize decides whether the caller may do an action, and records the decision.
+func (c *authorizedRequest) authorize(action authz.Action) error {
+	if c.version != "" && slices.Contains(versionedActions, action) {
+		action = authz.Action(strings.Replace(string(action), "Object", "ObjectVersion", 1))
+	}
+	allowed, by := c.caller.Authorize(authz.Request{Action: action, Bucket: c.bucket.Name, Object: c.key,
+		OwnerTenant: c.bucket.Tenant, Policy: c.bucket.policy, ConditionValues: c.conditionValues})
+	r := audit.Record{Caller: c.caller.Name(), Op: "s3:" + string(action), Path: c.bucket.Name + "/" + c.key, GrantedBy: by[:min(len(by), 128)]}
+	if err := c.auditDecision(c.httpCtx, r, allowed, !action.IsRead()); err != nil {
+		return err
+	}
+	if !allowed && by != "" {
+		return s3err.GetExplicitDenyAccessErr(r.Caller, r.Op, auth.ResourceArnPrefix+strings.TrimSuffix(r.Path, "/"), "a resource-based policy")
+	} else if !allowed {
+		return errDenied
+	}
+	c.limiter.ConnState(c.httpCtx.Conn(), http.StateActive)
+	return nil
+}
+
+// auditDecision writes a decision to the audit log. Without a record there is no answer.
+func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, allowed, durable bool) error {
+	r.RequestID, _ = request.UserValue(string(utils.ContextKeyRequestID)).(string)
+	request.SetUserValue(auditedKey{}, true)
+	if err := o.Auditor.Record(r, allowed, durable); err != nil {
+		o.Log.Error("the audit log takes no records; requests are refused", "error", err)
+		return errInternal
+	}
+	return nil
+}
+
+// header returns a header of the request, by its name in lower case. For a form it returns the field
+// of that name, because the signature of a form covers no header.
+func (c *authorizedRequest) header(name string) string {
+	if form, ok := c.httpCtx.UserValue(string(utils.ContextKeyObjectPostResult)).(middlewares.PostObjectResult); ok {
+		if name == "x-amz-acl" {
+			name = "acl"
+		}
+		return form.Fields[name]
+	}
+	return string(c.httpCtx.Request.Header.Peek(name))
+}
+
+// conditionValues returns the value of a key in the conditions of a policy.
+func (c *authorizedRequest) conditionValues(key string) []string {
+	var v string
+	switch name := strings.TrimPrefix(key, "s3:"); name {
+	case "aws:sourceip":
+		v = c.httpCtx.RemoteIP().String()
+	case "aws:securetransport":
+		v = "true"
+	case "aws:currenttime":
+		v = time.Now().UTC().Format(time.RFC3339)
+	case "aws:epochtime":
+		v = strconv.FormatInt(time.Now().Unix(), 10)
+	case "aws:useragent":
+		v = string(c.httpCtx.UserAgent())
+	case "aws:referer":
+		v = string(c.httpCtx.Referer())
+	case "aws:username", "aws:userid":
+		v = c.caller.Name()
+	case "aws:principalaccount":
+		v = c.caller.Tenant
+	case "versionid":
+		v = c.version
+	case "prefix", "delimiter", "max-keys":
+		if c.key == "" && c.httpCtx.IsGet() && c.httpCtx.QueryArgs().Has(name) {
+			return []string{string(c.httpCtx.QueryArgs().Peek(name))}
+		}
+	default:
+		v = c.header(name)
+	}
+	if v == "" {
+		return nil
+	}
+	return []string{v}
+}
+
+// isSubresourceGet reports whether the client asks for a setting. The library also calls the same methods
+// for its own checks, before other operations. It then gets an answer that reveals and decides nothing.
+func isSubresourceGet(ctx context.Context, setting string) bool {
+	request := ctx.(*fasthttp.RequestCtx)
+	return request.IsGet() && request.QueryArgs().Has(setting)
+}
+
+// unsupportedHeaders has the headers that would be ignored, each with the values that ask for nothing.
+var unsupportedHeaders = map[string][]string{
+	"x-amz-acl":                    {"private", "bucket-owner-full-control", "bucket-owner-read"},
+	"x-amz-grant-read":             nil,
+	"x-amz-grant-write":            nil,
+	"x-amz-grant-full-control":     nil,
+	"x-amz-grant-read-acp":         nil,
+	"x-amz-grant-write-acp":        nil,
+	"x-amz-write-offset-bytes":     nil,
+	"x-amz-rename-source":          nil,
+	"x-encrypted-key":              nil,
+	"x-amz-server-side-encryption": {"AES256"}, // every object is encrypted
+
+	"x-amz-server-side-encryption-aws-kms-key-id":     nil,
+	"x-amz-server-side-encryption-customer-algorithm": nil,
+	"x-amz-server-side-encryption-customer-key":       nil,
+}
+
+// rejectUnsupportedHeaders returns an error if the request asks for something that would be ignored.
+func (c *authorizedRequest) rejectUnsupportedHeaders() error {
+	for name, harmless := range unsupportedHeaders {
+		if value := c.header(name); value != "" && !slices.Contains(harmless, value) {
+			return s3err.GetNotImplementedErr(name, "")
+		}
+	}
+	return nil
+}

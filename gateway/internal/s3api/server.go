@@ -1,0 +1,184 @@
+// Package s3api serves S3 over TLS.
+//
+// The library versitygw parses requests, checks signatures (SigV4) and writes answers. The methods of
+// operations are its backend. The library's own authorisation and locks are off: it locks owners out of
+// their buckets, and checks locks outside of the transaction.
+//
+// The package assumes that any client can reach its port. It guarantees:
+//
+//   - An operation gets its bucket only from enter, which authorises and records first.
+//   - An object is visible after its whole body was checked, or never.
+//   - After SlowDown nothing has changed. After InternalError the change may have happened.
+//   - A refusal reaches a client that is still sending its body. The client has 30 s to end or to
+//     read. It has less if the gateway stops, or needs the place of the connection.
+//   - What is not implemented is answered with 501, and never ignored.
+package s3api
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"reflect"
+	"sync/atomic"
+	"time"
+
+	"github.com/gofiber/fiber/v3"
+	"github.com/valyala/fasthttp"
+	"github.com/versity/versitygw/backend"
+	"github.com/versity/versitygw/s3api"
+	"github.com/versity/versitygw/s3api/middlewares"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/authz"
+	"github.com/spike-ha/spike-ha/gateway/internal/blob"
+	"github.com/spike-ha/spike-ha/gateway/internal/catalog"
+	"github.com/spike-ha/spike-ha/internal/connlimit"
+	"github.com/spike-ha/spike-ha/internal/metrics"
+	"github.com/spike-ha/spike-ha/internal/wait"
+)
+
+// Secrets knows callers and the keys of buckets: see package nexuscache.
+type Secrets interface {
+	LookupCaller(key, token string) (c authz.Caller, secret string, err error)
+	BucketKey(ctx context.Context, bucket string, id int64) (blob.Key, error)
+	CreateBucketKey(ctx context.Context, bucket string) (id int64, err error)
+	DeleteBucketKey(ctx context.Context, bucket string, id int64) error
+}
+
+// Config has the settings of a Server.
+type Config struct {
+	Listen             string // host:port
+	CertificateFile    string // certificate of the server, in PEM
+	KeyFile            string // its private key, in PEM
+	Region             string // region that clients must sign for
+	Secrets            Secrets
+	Catalog            *catalog.Catalog
+	Blobs              *blob.Store
+	FlushCatalogBackup func(context.Context) error // returns nil once the backup has all changes
+	Auditor            *authz.Auditor
+	Log                *slog.Logger
+}
+
+const (
+	maxConnections = 2048
+	// shutdownTimeout is the time that requests in flight get when the gateway stops.
+	shutdownTimeout = 10 * time.Second
+)
+
+// handler is the backend of the library.
+type handler struct {
+	backend.BackendUnsupported
+	Config
+	// ctx is for all work. The library's own is used again for the next request of the connection.
+	ctx     context.Context
+	limiter *connlimit.Listener
+}
+
+// Server is the port for S3 clients.
+type Server struct {
+	handler        *handler
+	cancelRequests context.CancelFunc // ends the work of all requests
+	http           *fasthttp.Server
+	certificate    atomic.Pointer[tls.Certificate]
+	// Budgets of bytes for bodies that the library may hold in memory.
+	documentBudget, formBudget *semaphore.Weighted
+	responsesByStatusClass     [6]atomic.Uint64 // by the first digit of the status
+}
+
+// Listen opens the port. The caller must call Close in the end.
+func Listen(c Config) (*Server, error) {
+	o := &handler{Config: c}
+	s := &Server{handler: o, documentBudget: semaphore.NewWeighted(bodyMemoryBudget), formBudget: semaphore.NewWeighted(bodyMemoryBudget)}
+	if err := s.loadCertificate(); err != nil {
+		return nil, err
+	}
+	// The library wants a root user. Its secret never leaves this process.
+	root := middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()}
+	library, err := s3api.New(o, root, c.Region, signingKeyProvider{secrets: c.Secrets}, nil, nil, nil, nil, s3api.WithQuiet(), s3api.WithKeepAlive(),
+		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections), // the gate's limit comes first
+		s3api.WithMiddleware("/", s.limitAndAudit))
+	if err != nil {
+		return nil, err
+	}
+	l, err := net.Listen("tcp", c.Listen)
+	if err != nil {
+		return nil, fmt.Errorf("--listen: %w", err)
+	}
+	o.limiter = connlimit.New(limitedListener{l}, connlimit.Config{Limits: connlimit.Limits{Total: maxConnections, PerIdentity: maxConnections}, Logger: c.Log})
+	o.ctx, s.cancelRequests = context.WithCancel(context.Background())
+	s.http = httpServerOf(library)
+	s.http.ReadTimeout, s.http.IdleTimeout = clientIdleTimeout, 5*time.Minute
+	s.http.DisablePreParseMultipartForm = true // it would read megabytes before guard sees the request
+	s.http.ConnState = func(c net.Conn, state fasthttp.ConnState) {
+		if state == fasthttp.StateIdle {
+			c.(*lingeringTLSConn).responseWritten.Store(false)
+			o.limiter.ConnState(c, http.StateIdle)
+		}
+	}
+	return s, nil
+}
+
+// httpServerOf returns the library's HTTP server. The library has no option for a listener or for time
+// limits, and without them silent connections would keep all clients out.
+func httpServerOf(library *s3api.S3ApiServer) *fasthttp.Server {
+	field := reflect.ValueOf(library).Elem().FieldByName("app")
+	app := reflect.NewAt(field.Type().Elem(), field.UnsafePointer()).Interface().(*fiber.App)
+	app.Handler() // prepares the routes
+	return app.Server()
+}
+
+func (s *Server) loadCertificate() error {
+	certificate, err := tls.LoadX509KeyPair(s.handler.CertificateFile, s.handler.KeyFile)
+	if err != nil {
+		return fmt.Errorf("--tls-cert and --tls-key: %w", err)
+	}
+	s.certificate.Store(&certificate)
+	return nil
+}
+
+// Address returns the address of the port.
+func (s *Server) Address() string { return s.handler.limiter.Addr().String() }
+
+// Serve serves until ctx ends, and then waits for requests in flight.
+func (s *Server) Serve(ctx context.Context) error {
+	defer s.Close()
+	running, fail := context.WithCancelCause(ctx)
+	config := &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.certificate.Load(), nil }}
+	go func() {
+		if err := s.http.Serve(tlsListener{s.handler.limiter, config, ctx}); err != nil && s.handler.ctx.Err() == nil {
+			fail(err)
+		}
+	}()
+	for wait.Sleep(running, time.Minute) {
+		if err := s.loadCertificate(); err != nil {
+			s.handler.Log.Warn("reading the certificate failed; the previous one stays in use", "error", err)
+		}
+	}
+	if ctx.Err() == nil {
+		return context.Cause(running)
+	}
+	wait, cancel := context.WithTimeout(s.handler.ctx, shutdownTimeout)
+	defer cancel()
+	if err := s.http.ShutdownWithContext(wait); err != nil {
+		s.handler.Log.Warn("some requests were cut off", "error", err)
+	}
+	return nil
+}
+
+// Close closes the port, and makes requests in flight fail.
+func (s *Server) Close() {
+	s.cancelRequests()
+	s.handler.limiter.Close()
+}
+
+// CollectMetrics sends the metrics of the port.
+func (s *Server) CollectMetrics(sink metrics.Sink) {
+	sink.Connections("s3", s.handler.limiter.Stats())
+	for digit := 2; digit < len(s.responsesByStatusClass); digit++ {
+		sink.Counter("spike_gateway_answers_total", "Answers to S3 requests.", s.responsesByStatusClass[digit].Load(), "status", fmt.Sprint(digit, "xx"))
+	}
+}

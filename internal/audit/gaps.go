@@ -1,0 +1,127 @@
+package audit
+
+import (
+	"bytes"
+	"encoding/json"
+	"io"
+	"math"
+	"os"
+	"strings"
+	"time"
+)
+
+// Gap is a part of a log that its directory does not have.
+type Gap struct {
+	First, Last uint64 // numbers of the records
+	// From and Until bound their times. A zero time leaves that end open.
+	From, Until time.Time
+	// Break reports whether the log was cut or lost here. Then more records than Last may be gone.
+	Break bool
+	// Kept has the first and last number of each file that was written before the break, and is still
+	// there. Its records may reuse the numbers of lost ones.
+	Kept [][2]uint64
+}
+
+// FindGaps returns the holes of the log in dir that overlap the period of q. It examines more files
+// than Find does for one page of q. anchored is a count that the log had reached before the call.
+//
+// checked is 0 at first, and then the result of the previous call. So each hole is returned once.
+func FindGaps(dir string, q Query, anchored, checked uint64) (holes []Gap, _ uint64, err error) {
+	files, err := listFiles(dir)
+	if err != nil || checked == math.MaxUint64 {
+		return nil, checked, err
+	}
+	start := 0
+	if len(files) > 0 {
+		if start, err = findStartFile(files, q); err != nil {
+			return nil, checked, err
+		}
+	}
+	add := func(h Gap) {
+		if (h.Break || h.First <= h.Last) && q.Overlaps(h.From, h.Until) {
+			holes = append(holes, h)
+		}
+	}
+	end := min(len(files), start+maxPageFiles+2)
+	for i := start; i < end; i++ {
+		if first := firstSeqFromName(files[i]); first > checked {
+			h, err := findGapBefore(files[i], files[:i])
+			if err != nil {
+				return nil, checked, err
+			}
+			add(h)
+			checked = first
+		}
+	}
+	if end < len(files) {
+		return holes, checked, nil
+	}
+	last, err := readLastRecord(files)
+	add(Gap{First: last.Seq + 1, Last: anchored, From: last.Time})
+	return holes, math.MaxUint64, err
+}
+
+// findGapBefore returns what is absent between the earlier files and the file at path. If nothing is, its
+// First is above its Last.
+func findGapBefore(path string, earlier []string) (Gap, error) {
+	opening, err := readFirstRecord(path)
+	if err != nil {
+		return Gap{}, err
+	}
+	h := Gap{First: 1, Last: firstSeqFromName(path) - 1, Until: opening.Time, Break: opening.Op == OpChainBreak}
+	if !h.Break {
+		last, err := readLastRecord(earlier)
+		h.First, h.From = last.Seq+1, last.Time
+		if opening.Seq > firstSeqFromName(path) { // the first lines of the file are gone
+			h.Last = opening.Seq - 1
+		}
+		return h, err
+	}
+	// The peer wrote on before it noticed the break, so the cut may be anywhere in the previous file.
+	if len(earlier) > 0 && !strings.HasPrefix(opening.Detail, newLogDetailPrefix) {
+		older, cut := earlier[:len(earlier)-1], earlier[len(earlier)-1]
+		intact, err := readLastRecord(older) // a start writes a new first record into a file that was emptied
+		if err != nil {
+			return h, err
+		}
+		earlier, h.First, h.From = []string{cut}, firstSeqFromName(cut), intact.Time
+	}
+	for _, kept := range earlier {
+		if first, last, err := RecordRange(kept); err == nil {
+			h.Kept = append(h.Kept, [2]uint64{first, last})
+		}
+	}
+	return h, nil
+}
+
+// readLastRecord returns the last complete record of the newest file that ends with one, or a zero Record.
+func readLastRecord(files []string) (Record, error) {
+	for i := len(files) - 1; i >= 0; i-- {
+		tail, err := readTail(files[i], 2*maxLineBytes)
+		if err != nil {
+			return Record{}, err
+		}
+		tail = tail[:max(bytes.LastIndexByte(tail, '\n'), 0)]
+		var r Record
+		if json.Unmarshal(tail[bytes.LastIndexByte(tail, '\n')+1:], &r) == nil {
+			return r, nil
+		}
+	}
+	return Record{}, nil
+}
+
+// readTail returns the last size bytes of a file, or all of a shorter one.
+func readTail(path string, size int64) ([]byte, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	end, err := file.Seek(0, io.SeekEnd)
+	if err != nil {
+		return nil, err
+	}
+	tail := make([]byte, min(end, size))
+	_, err = file.ReadAt(tail, end-int64(len(tail)))
+	return tail, err
+}

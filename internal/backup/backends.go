@@ -1,0 +1,154 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/snapshot"
+	"github.com/spike-ha/spike-ha/snapshot/quorum"
+)
+
+// An archive may have several stores. The leader compares them, and copies what one of them lacks.
+
+const (
+	// backendRepairInterval is the time between two comparisons of the stores. They list all objects.
+	backendRepairInterval = 24 * time.Hour
+	// backendRepairRetryInterval is the same time while a store lags.
+	backendRepairRetryInterval = 10 * time.Minute
+	// maxRepairBytes bounds what one comparison copies. Drills and retention wait for it.
+	maxRepairBytes = 1 << 30
+)
+
+// backendSet has the stores of an archive with more than one. All parts of a peer share the bucket, so
+// that each knows at once which store does not answer.
+type backendSet struct {
+	mu         sync.Mutex // guards the rest
+	bucket     *quorum.Bucket
+	comparedAt time.Time              // start of the last comparison, by the system's clock
+	lastResult []types.ArchiveBackend // its result: all stores
+}
+
+// openBackendSet returns the stores of the archive as one bucket.
+func (b *Service) openBackendSet() (*quorum.Bucket, error) {
+	s := &b.backends
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.bucket != nil {
+		return s.bucket, nil
+	}
+	list, err := openBackends(b.ctx, b.cfg.ArchiveURL, b.checkWritable)
+	if err != nil {
+		return nil, err
+	}
+	for _, one := range list {
+		s.lastResult = append(s.lastResult, types.ArchiveBackend{Name: one.Name})
+	}
+	s.bucket = quorum.New(list, cmp.Or(b.cfg.Quorum, quorum.Majority(len(list))))
+	return s.bucket, nil
+}
+
+// status returns what is known of each store. A store lags if it lacked something at the last
+// comparison, or has failed since then.
+func (s *backendSet) status() []types.ArchiveBackend {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.bucket == nil {
+		return nil
+	}
+	list := slices.Clone(s.lastResult)
+	for _, f := range s.bucket.Faults() {
+		at := slices.IndexFunc(list, func(l types.ArchiveBackend) bool { return l.Name == f.Backend })
+		if f.Last.Before(s.comparedAt) {
+			continue
+		}
+		if list[at].Error = f.Err.Error(); list[at].LaggingSince.IsZero() {
+			list[at].LaggingSince = f.First
+		}
+	}
+	return list
+}
+
+// laggingBackends returns the stores that lag.
+func laggingBackends(list []types.ArchiveBackend) []types.ArchiveBackend {
+	return slices.DeleteFunc(slices.Clone(list), func(s types.ArchiveBackend) bool { return s.LaggingSince.IsZero() })
+}
+
+// isRepairDue reports whether the stores should be compared now.
+func (b *Service) isRepairDue(since time.Duration) bool {
+	return len(SplitBackendURLs(b.cfg.ArchiveURL)) > 1 && (since >= backendRepairInterval || since >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
+}
+
+// repairBackends compares the stores, and copies what some of them lack. It reports whether it could.
+func (b *Service) repairBackends(ctx context.Context) bool {
+	began := time.Now()
+	archive, err := b.openArchive()
+	if err == nil {
+		var wanted []snapshot.ObjectInfo
+		if wanted, _, err = b.planRetention(ctx, archive, b.replica.View()); err == nil {
+			var lags []snapshot.ReplicaLag
+			if lags, err = archive.Repair(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
+				b.backends.recordComparison(lags, began, b.now())
+				if len(lags) == 0 { // tells an operator who replaces a store when the next one may go
+					b.log.Info("every store of the archive has all objects", "archive", b.ArchiveName())
+				}
+			}
+		}
+	}
+	if err != nil && ctx.Err() == nil {
+		b.log.Warn("the stores of the archive could not be compared; it is tried again", "error", err)
+	}
+	return err == nil
+}
+
+// recordComparison replaces the result of the last comparison. A store that lagged before has done so since
+// then.
+func (s *backendSet) recordComparison(lags []snapshot.ReplicaLag, began, now time.Time) {
+	before := s.status()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.comparedAt = began
+	for i, old := range before {
+		s.lastResult[i] = types.ArchiveBackend{Name: old.Name}
+		at := slices.IndexFunc(lags, func(l snapshot.ReplicaLag) bool { return l.Store == old.Name })
+		if at < 0 {
+			continue
+		}
+		s.lastResult[i].MissingObjects, s.lastResult[i].MissingBytes, s.lastResult[i].LaggingSince = lags[at].Objects, lags[at].Bytes, old.LaggingSince
+		if old.LaggingSince.IsZero() {
+			s.lastResult[i].LaggingSince = now
+		}
+		if lags[at].Err != nil {
+			s.lastResult[i].Error = lags[at].Err.Error()
+		}
+	}
+}
+
+// AlarmBackendLagging is on while one of several stores lags.
+const AlarmBackendLagging = "archive-store"
+
+func backendLagAlarm(list []types.ArchiveBackend) types.Alarm {
+	a := types.Alarm{Kind: AlarmBackendLagging, Since: list[0].LaggingSince}
+	var texts []string
+	for _, s := range list {
+		text := s.Name
+		if s.MissingObjects > 0 {
+			text += fmt.Sprintf(" lacks %d objects (%d bytes)", s.MissingObjects, s.MissingBytes)
+		}
+		if s.Error != "" {
+			text += " fails: " + s.Error
+		}
+		texts = append(texts, text)
+		if s.LaggingSince.Before(a.Since) {
+			a.Since = s.LaggingSince
+		}
+	}
+	a.Detail = "not every store of the archive has everything: " + strings.Join(texts, "; ") +
+		". The others have it. When the store works again, it gets what it lacks. If it is lost, put another in its place: docs/archive.md"
+	return a
+}

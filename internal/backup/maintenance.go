@@ -1,0 +1,264 @@
+package backup
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// The leader looks after the archive. It runs drills when they are due, and applies retention after
+// each successful one.
+
+const (
+	maintenanceInterval = time.Second / 2
+	// defaultDrillInterval is the default time between two drills.
+	defaultDrillInterval = 24 * time.Hour
+	// failedDrillRetryInterval is the longest time before the next drill after a failed one.
+	failedDrillRetryInterval = time.Hour
+	// maintenanceStartDelay is the time for which a new leader leaves the archive alone.
+	maintenanceStartDelay = time.Minute
+	// drillStartRetryInterval is the time before the next attempt if a drill could not start. Only the audit log
+	// records such an attempt.
+	drillStartRetryInterval = time.Minute
+)
+
+// archiveSettings returns the settings of the archive, with the defaults filled in.
+func archiveSettings(view *fsm.View) (snapshots, drills time.Duration, keep snapshot.Retention) {
+	c := view.Settings().GetArchive()
+	snapshots, drills = time.Duration(c.GetSnapshotSeconds())*time.Second, defaultDrillInterval
+	if c != nil && c.DrillSeconds != nil {
+		drills = time.Duration(*c.DrillSeconds) * time.Second
+	}
+	return snapshots, drills, snapshot.Retention{Hourly: int(c.GetHourly()), Daily: int(c.GetDaily()), Weekly: int(c.GetWeekly()), Monthly: int(c.GetMonthly()), Minimum: int(c.GetMinimum())}
+}
+
+// DrillInterval returns the time between two drills, or 0 if there are none.
+func DrillInterval(view *fsm.View) time.Duration {
+	_, every, _ := archiveSettings(view)
+	return every
+}
+
+// snapshotInterval returns the setting of the cluster, or 0 if each peer uses its own.
+func (b *Service) snapshotInterval() time.Duration {
+	every, _, _ := archiveSettings(b.replica.View())
+	return every
+}
+
+// nextDrillTime returns the time of the next drill, or zero if there is none. It depends only on the
+// state, so a new leader continues the schedule of the previous one.
+func nextDrillTime(view *fsm.View, now time.Time) time.Time {
+	_, every, _ := archiveSettings(view)
+	list := view.Drills()
+	switch {
+	case every == 0:
+		return time.Time{}
+	case len(list) == 0:
+		return now
+	}
+	last := list[len(list)-1]
+	if last.Reason != "" {
+		every = min(every, failedDrillRetryInterval)
+	}
+	at := time.Unix(0, last.Time).UTC()
+	if at.After(now.Add(time.Minute)) { // recorded by a wrong clock, which must not stop the drills
+		return now
+	}
+	return at.Add(every)
+}
+
+// isDrillDue reports whether a drill should start now. failed is the time of the last drill that
+// could not start.
+func isDrillDue(view *fsm.View, now, failed time.Time) bool {
+	at := nextDrillTime(view, now)
+	return !at.IsZero() && !now.Before(at) && now.Sub(failed).Abs() >= drillStartRetryInterval
+}
+
+// runDrillsAndRetention runs drills and applies retention while this peer leads and has keys.
+func (b *Service) runDrillsAndRetention() {
+	var since time.Time    // start of this peer's leadership
+	var failed time.Time   // time of the last drill that could not start
+	var prunedAfter uint64 // index of the last drill after which retention was applied
+	var compared time.Time // time of the last comparison of the stores
+	for wait.Sleep(b.ctx, maintenanceInterval) {
+		if !b.isUnsealedLeader() {
+			since, prunedAfter, compared = time.Time{}, 0, time.Time{}
+			b.lastPrune.Store(nil)
+			continue
+		}
+		now, view := b.now(), b.replica.View()
+		if since.IsZero() {
+			since = now
+		}
+		s := b.shipper.Load()
+		if now.Sub(since) < maintenanceStartDelay || s == nil || s.Status().Snapshot.Last == 0 {
+			continue
+		}
+		ctx, cancel := b.contextWhile(b.ctx, b.isUnsealedLeader)
+		if isDrillDue(view, now, failed) {
+			if !b.runScheduledDrill(ctx) {
+				failed = now
+			}
+		}
+		if d := LastDrill(b.replica.View()); d != nil && d.Reason == "" && d.Index > prunedAfter && ctx.Err() == nil {
+			prunedAfter = d.Index
+			b.applyRetention(ctx)
+		}
+		if b.isRepairDue(now.Sub(compared).Abs()) {
+			compared = now
+			if !b.repairBackends(ctx) {
+				compared = now.Add(backendRepairRetryInterval - backendRepairInterval)
+			}
+		}
+		cancel()
+	}
+}
+
+// LastDrill returns the newest drill in the state, or nil.
+func LastDrill(view *fsm.View) *fsmpb.Drill {
+	list := view.Drills()
+	if len(list) == 0 {
+		return nil
+	}
+	return list[len(list)-1]
+}
+
+// isUnsealedLeader reports whether this peer looks after the archive.
+func (b *Service) isUnsealedLeader() bool { return b.replica.IsLeader() && !b.auditor.Sealed() }
+
+// contextWhile returns a context that ends soon after holds returns false.
+func (b *Service) contextWhile(ctx context.Context, holds func() bool) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	b.wg.Go(func() {
+		for wait.Sleep(ctx, time.Second/4) && holds() {
+		}
+		cancel()
+	})
+	return ctx, cancel
+}
+
+// maintenanceRequestID is the request id of these actions in the audit log.
+const maintenanceRequestID = "archive-care"
+
+// runScheduledDrill runs a drill and reports whether its outcome was recorded.
+func (b *Service) runScheduledDrill(ctx context.Context) bool {
+	var id [16]byte
+	rand.Read(id[:])
+	err := b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.drill", "setting archive drills", "drill "+hex.EncodeToString(id[:]), func() error {
+		// The work ends with ctx, and so does this wait.
+		_, _, err := b.drillJob.startOrWait(b.ctx, id, b.wg.Go, func() (*fsmpb.Drill, error) { return b.runDrill(ctx, id) })
+		return err
+	})
+	if err != nil && ctx.Err() == nil {
+		b.log.Warn("the archive could not be drilled; it is tried again", "error", err)
+	}
+	return err == nil
+}
+
+// applyRetention applies the retention settings. Recorded drills show which snapshots are proven. The result
+// is for the status. After an error, retention is applied again after the next successful drill.
+func (b *Service) applyRetention(ctx context.Context) {
+	view := b.replica.View()
+	_, _, keep := archiveSettings(view)
+	if keep == (snapshot.Retention{}) {
+		b.lastPrune.Store(nil)
+		return
+	}
+	result := types.PruneResult{Time: b.now()}
+	err := b.pruneArchive(ctx, view, &result)
+	if result.Forbidden = errors.Is(err, snapshot.ErrForbidden); err != nil && ctx.Err() == nil {
+		result.Error = err.Error()
+		if result.Forbidden {
+			b.log.Info("the store lets this peer delete nothing from the archive; retention is up to the store then", "error", err)
+		} else {
+			b.log.Warn("retention did not come to its end; the next drill has it done again", "error", err)
+		}
+	}
+	b.lastPrune.Store(&result)
+}
+
+// planRetention divides the objects of the archive into those that the retention settings keep, and the
+// others. Without such settings, all are kept.
+func (b *Service) planRetention(ctx context.Context, archive *snapshot.Archive, view *fsm.View) (stay, drop []snapshot.ObjectInfo, err error) {
+	list, err := b.listOwnObjects(ctx, archive)
+	_, _, keep := archiveSettings(view)
+	if err != nil || keep == (snapshot.Retention{}) {
+		return list, nil, err
+	}
+	verified := make(map[string]bool)
+	for _, d := range view.Drills() {
+		if d.Reason == "" {
+			verified[d.Object] = true
+		}
+	}
+	return archive.Retain(ctx, list, keep, verified)
+}
+
+func (b *Service) pruneArchive(ctx context.Context, view *fsm.View, result *types.PruneResult) error {
+	archive, err := b.openArchive()
+	if err != nil {
+		return err
+	}
+	stay, drop, err := b.planRetention(ctx, archive, view)
+	if err != nil {
+		return err
+	}
+	if result.Kept = len(stay); len(drop) == 0 {
+		return nil
+	}
+	if err := b.checkSoleWriter(ctx, archive); err != nil {
+		return err
+	}
+	return b.auditor.RunSystemOp(maintenanceRequestID, "snapshot.prune", "setting archive retention", fmt.Sprintf("objects %d", len(drop)), func() error {
+		done, err := archive.Prune(ctx, drop)
+		result.Deleted, result.Retained = done.Deleted, len(done.Retained)
+		return err
+	})
+}
+
+// Schedule returns the settings of the archive, the last results and the next steps. It uses the status
+// of the leader, which ships the log.
+func (b *Service) Schedule(ctx context.Context) (answer types.SnapshotsResponse, err error) {
+	view, err := b.replica.LinearizableView(ctx)
+	if err != nil {
+		return answer, err
+	}
+	snapshots, drills, keep := archiveSettings(view)
+	every := b.cfg.SnapshotInterval
+	if snapshots > 0 {
+		every = snapshots
+	}
+	answer = types.SnapshotsResponse{Archive: b.ArchiveName(), SnapshotSeconds: every.Seconds(), SnapshotSetting: snapshots.Seconds(), DrillSeconds: drills.Seconds(), Drills: []types.DrillResponse{},
+		Retention: types.Retention{Hourly: uint32(keep.Hourly), Daily: uint32(keep.Daily), Weekly: uint32(keep.Weekly), Monthly: uint32(keep.Monthly), Minimum: uint32(keep.Minimum)}}
+	for _, d := range slices.Backward(view.Drills()) {
+		answer.Drills = append(answer.Drills, toDrillResponse(d))
+	}
+	if b.cfg.ArchiveURL == "" || b.isRehearsal() {
+		return answer, nil
+	}
+	if at := nextDrillTime(view, b.now()); !at.IsZero() {
+		answer.NextDrill = &at
+	}
+	leader, a := b.cfg.LeaderArchiveStatus()
+	if a == nil || !a.Active {
+		return answer, nil
+	}
+	answer.Shipper, answer.LastPrune = leader, a.LastPrune
+	if a.SnapshotSeconds > 0 {
+		answer.SnapshotSeconds = a.SnapshotSeconds
+	}
+	if a.SnapshotIndex > 0 {
+		last, next := a.SnapshotTime, a.SnapshotTime.Add(time.Duration(answer.SnapshotSeconds*float64(time.Second)))
+		answer.LastSnapshot, answer.SnapshotIndex, answer.NextSnapshot = &last, a.SnapshotIndex, &next
+	}
+	return answer, nil
+}

@@ -1,0 +1,135 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/spike-ha/spike-ha/snapshot"
+	"github.com/spike-ha/spike-ha/snapshot/quorum"
+	"github.com/spike-ha/spike-ha/snapshot/s3"
+)
+
+// parseArchiveURL parses the address of an archive: a directory, or a bucket and a prefix in it.
+func parseArchiveURL(text string) (dir string, bucket *url.URL, prefix string, err error) {
+	u, err := url.Parse(text)
+	switch {
+	case err != nil: // err would quote the address, which may have credentials
+		return "", nil, "", errors.New("the address of the archive is no URL; write file:///DIRECTORY or s3://BUCKET/PREFIX")
+	case u.Scheme == "file" && u.Host == "" && u.Path != "" && u.RawQuery == "":
+		return u.Path, nil, "", nil
+	case u.Scheme == "file":
+		return "", nil, "", errors.New("the address of an archive in a directory is file:///DIRECTORY")
+	case u.Scheme == "s3":
+		if err := s3.ValidateURL(u); err != nil {
+			return "", nil, "", err
+		}
+		prefix, err = snapshot.ParsePrefix(u.Path)
+		return "", u, prefix, err
+	}
+	return "", nil, "", fmt.Errorf("an archive cannot be at %.20q; write file:///DIRECTORY or s3://BUCKET/PREFIX", u.Scheme+"://")
+}
+
+// SplitBackendURLs returns the addresses of the stores of an archive. A comma in an address is written %2C.
+func SplitBackendURLs(where string) []string { return strings.Split(where, ",") }
+
+// BackendName returns the address of a store for people. Of its options it keeps the endpoint, because
+// stores may have buckets of the same name.
+func BackendName(store string) string {
+	name, options, _ := strings.Cut(store, "?")
+	if q, err := url.ParseQuery(options); err == nil && q.Has("endpoint") {
+		name += "?endpoint=" + q.Get("endpoint")
+	}
+	return name
+}
+
+// OpenArchive opens the archive at an address: file:///DIRECTORY, or s3://BUCKET/PREFIX?options (see
+// package s3), or several of them, joined by commas. Of these, a majority must work. Open stores large
+// objects temporarily in the directory spool.
+func OpenArchive(ctx context.Context, where, spool string) (*snapshot.Archive, error) {
+	return openGuardedArchive(ctx, where, spool, func() error { return nil })
+}
+
+// openGuardedArchive is Open for an archive that is written only while checkWritable returns nil.
+func openGuardedArchive(ctx context.Context, where, spool string, mayWrite func() error) (*snapshot.Archive, error) {
+	list, err := openBackends(ctx, where, mayWrite)
+	if err != nil {
+		return nil, err
+	}
+	if len(list) > 1 {
+		return snapshot.New(quorum.New(list, quorum.Majority(len(list))), "", spool), nil
+	}
+	return snapshot.New(list[0].Bucket, list[0].Prefix, spool), nil
+}
+
+func openBackends(ctx context.Context, where string, mayWrite func() error) (list []quorum.Backend, err error) {
+	for _, one := range SplitBackendURLs(where) {
+		dir, u, prefix, err := parseArchiveURL(one)
+		if err != nil {
+			return nil, err
+		}
+		s := quorum.Backend{Prefix: prefix, Name: BackendName(one)}
+		if u != nil {
+			s.Bucket, err = s3.Open(ctx, u)
+		} else {
+			s.Bucket, err = snapshot.NewDirectory(dir)
+		}
+		if err != nil {
+			return nil, err
+		}
+		s.Bucket = snapshot.WithWriteGuard(s.Bucket, mayWrite)
+		list = append(list, s)
+	}
+	return list, nil
+}
+
+// ProbeBackend finds out what the store of an archive supports, and what these credentials may do there.
+// It only works for buckets.
+func ProbeBackend(ctx context.Context, where string) (s3.Capabilities, error) {
+	if len(SplitBackendURLs(where)) > 1 {
+		return s3.Capabilities{}, errors.New("stores are probed one by one: give the address of one")
+	}
+	_, u, prefix, err := parseArchiveURL(where)
+	if err == nil && u == nil {
+		err = errors.New("only a store of buckets is probed, s3://…; a directory does what archives need if it has hard links")
+	}
+	if err != nil {
+		return s3.Capabilities{}, err
+	}
+	bucket, err := s3.Open(ctx, u)
+	if err != nil {
+		return s3.Capabilities{}, err
+	}
+	return bucket.Probe(ctx, prefix)
+}
+
+// ValidateArchiveURL returns an error if text cannot be the address of an archive.
+func ValidateArchiveURL(text string) error {
+	list := SplitBackendURLs(text)
+	for i, one := range list {
+		if _, _, _, err := parseArchiveURL(one); err != nil {
+			return err
+		}
+		if slices.ContainsFunc(list[:i], func(s string) bool { return BackendName(s) == BackendName(one) }) {
+			return errors.New("it names one store twice, which protects nothing")
+		}
+	}
+	return nil
+}
+
+// ValidateQuorum returns an error if an archive at this address cannot have this quorum.
+func ValidateQuorum(where string, writeQuorum int) error {
+	n := len(SplitBackendURLs(where))
+	switch least := quorum.Majority(n); {
+	case writeQuorum == 0:
+		return nil
+	case n == 1:
+		return errors.New("--archive names one store, which needs none: remove it, or name several stores, joined by commas")
+	case writeQuorum < least || writeQuorum > n:
+		return fmt.Errorf("of %d stores in --archive, between %d and %d can be required", n, least, n)
+	}
+	return nil
+}

@@ -1,0 +1,123 @@
+package connlimit
+
+import (
+	"crypto/tls"
+	"errors"
+	"sync"
+	"time"
+)
+
+// certWatcher judges the certificates of open connections again: when they end, and when trust changes.
+type certWatcher struct {
+	verify    func(tls.ConnectionState) error
+	grace     time.Duration
+	startOnce sync.Once // starts runCertRevalidation
+
+	mu    sync.Mutex // guards the fields below
+	conns map[*watchedConn]bool
+}
+
+// watchedConn is an open connection.
+type watchedConn struct {
+	state       tls.ConnectionState
+	close       func()
+	expiryTimer *time.Timer
+}
+
+var errCertExpired = errors.New("its certificate has ended")
+
+// WatchCert closes a connection that this process has dialled when the gate would no longer accept the
+// other side. The caller must call stop when the connection ends.
+func (g *Listener) WatchCert(state tls.ConnectionState, close func()) (stop func()) {
+	return g.watchCert(state, nil, close)
+}
+
+// watchCert does the same. If changed is closed, trust has changed since the handshake.
+func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{}, close func()) (stop func()) {
+	t := &g.certs
+	if g.cfg.TrustChanged != nil {
+		t.startOnce.Do(func() { g.spawn(g.runCertRevalidation) })
+	}
+	l := &watchedConn{state: state, close: close}
+	t.mu.Lock()
+	t.conns[l] = true
+	t.mu.Unlock()
+	g.scheduleExpiryCheck(l)
+	select {
+	case <-changed:
+		g.revalidate(l)
+	default:
+	}
+	return func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		delete(t.conns, l)
+		l.expiryTimer.Stop()
+	}
+}
+
+// runCertRevalidation judges all connections after each change.
+func (g *Listener) runCertRevalidation() {
+	for {
+		changed := g.trustChanged() // before the judgement, so that no change is missed
+		g.certs.mu.Lock()
+		links := make([]*watchedConn, 0, len(g.certs.conns))
+		for l := range g.certs.conns {
+			links = append(links, l)
+		}
+		g.certs.mu.Unlock()
+		for _, l := range links {
+			g.revalidate(l)
+		}
+		select {
+		case <-changed:
+		case <-g.done:
+			return
+		}
+	}
+}
+
+// scheduleExpiryCheck judges l when its certificates have ended and the grace is over.
+func (g *Listener) scheduleExpiryCheck(l *watchedConn) {
+	t := &g.certs
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.conns[l] {
+		l.expiryTimer = time.AfterFunc(time.Until(l.expiresAt())+t.grace, func() {
+			if g.revalidate(l) {
+				g.scheduleExpiryCheck(l) // the clock was set back
+			}
+		})
+	}
+}
+
+// revalidate reports whether the other side of l is still trusted, and closes l if not.
+func (g *Listener) revalidate(l *watchedConn) bool {
+	err := g.certs.check(l)
+	if err == nil {
+		return true
+	}
+	g.rejections.add(reasonCertUntrusted, "", err)
+	l.close()
+	return false
+}
+
+func (t *certWatcher) check(l *watchedConn) error {
+	switch now, end := time.Now(), l.expiresAt(); {
+	case !now.Before(end.Add(t.grace)):
+		return errCertExpired
+	case now.After(end) || t.verify == nil:
+		return nil
+	}
+	return t.verify(l.state)
+}
+
+// expiresAt returns the time at which the first certificate of the chain ends.
+func (l *watchedConn) expiresAt() (end time.Time) {
+	for i, c := range l.state.PeerCertificates {
+		if i == 0 || c.NotAfter.Before(end) {
+			end = c.NotAfter
+		}
+	}
+	return end
+}

@@ -1,0 +1,334 @@
+// Package connlimit accepts the connections of a port, and decides which ones it keeps.
+//
+// It assumes that any client can open connections, and that a TLS configuration proves the
+// identity of a client. It guarantees:
+//
+//   - A client without an identity holds at most an unfinished handshake. There is a budget for
+//     these. When it is used up, the oldest silent one of the address with the most is dropped. So a
+//     new client always gets its turn.
+//   - Addresses take turns at the processor. A handshake does not wait for all those of another
+//     address.
+//   - A client with an identity cannot use up the open connections. Each identity has a limit, and
+//     some places are reserved for the identities that keep the cluster alive.
+//   - An open connection ends when its certificate is no longer trusted.
+//   - Refused connections are counted, and logged at intervals. They cannot fill the log.
+package connlimit
+
+import (
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"runtime"
+	"sync"
+	"time"
+)
+
+const (
+	// DefaultHandshakeTimeout is the longest time for a handshake.
+	DefaultHandshakeTimeout = 10 * time.Second
+	// maxHandshakeBytes is more than the longest honest handshake sends: certificates of 8 KiB, and the
+	// keys of post-quantum algorithms.
+	maxHandshakeBytes = 64 << 10
+	// DefaultCertGrace is the time for which a connection may outlive its certificate.
+	DefaultCertGrace = 10 * time.Second
+)
+
+// Config has the settings of a Listener.
+type Config struct {
+	// TLS authenticates both sides. Its VerifyConnection judges a client in the handshake, and again
+	// when trust changes. Without TLS, the gate takes the address of a client for its identity.
+	TLS *tls.Config
+	// Identify returns the identity that a connection counts for, and whether that identity may use
+	// the reserved places. An error refuses the connection. It is not used without TLS.
+	Identify func(tls.ConnectionState) (who string, reserved bool, err error)
+	// Limits limits the open connections, and ReservedLimits those of identities with reserved places.
+	Limits, ReservedLimits Limits
+	// MaxPendingHandshakes is the largest number of unfinished handshakes. 0 means 1024.
+	MaxPendingHandshakes int
+	// HandshakeTimeout is the longest time for a handshake. 0 means DefaultHandshakeTimeout.
+	HandshakeTimeout time.Duration
+	// SharedNetworks are networks in which one address stands for many clients, such as those of load
+	// balancers. The limits of a single address do not apply there.
+	SharedNetworks []netip.Prefix
+	// TrustChanged, if set, returns a channel that is closed when trust changes next.
+	TrustChanged func() <-chan struct{}
+	// CertGrace is the time for which a connection may outlive its certificate, so that running requests
+	// can end. 0 means DefaultCertGrace.
+	CertGrace time.Duration
+	Logger    *slog.Logger
+}
+
+// Limits are the largest numbers of open connections: in all, and of one identity.
+type Limits struct{ Total, PerIdentity int }
+
+// Listener is a net.Listener. With TLS, it returns connections of type *tls.Conn whose handshake is
+// complete. It accepts nothing before the first call of Accept. Safe for concurrent use.
+type Listener struct {
+	cfg        Config
+	inner      net.Listener
+	rejections rejectionLog
+	certs      certWatcher
+
+	ready      chan net.Conn
+	cpuSlots   [2]chan struct{} // places for handshakes that use the processor: of others, of known addresses
+	done       chan struct{}
+	closeDone  func() // closes done
+	acceptOnce sync.Once
+	wg         sync.WaitGroup // goroutines of the gate; only added to under mu, while closed is false
+
+	mu                   sync.Mutex // guards the fields below
+	closed               bool
+	pending              pendingHandshakes
+	slots, reservedSlots connSlots
+}
+
+// New returns a gate for the connections that l accepts. The gate closes l.
+func New(l net.Listener, c Config) *Listener {
+	if c.MaxPendingHandshakes <= 0 {
+		c.MaxPendingHandshakes = 1024
+	}
+	if c.HandshakeTimeout <= 0 {
+		c.HandshakeTimeout = DefaultHandshakeTimeout
+	}
+	if c.CertGrace <= 0 {
+		c.CertGrace = DefaultCertGrace
+	}
+	g := &Listener{cfg: c, inner: l, rejections: rejectionLog{log: c.Logger, address: l.Addr().String()},
+		ready: make(chan net.Conn), done: make(chan struct{}),
+		pending: pendingHandshakes{limit: c.MaxPendingHandshakes, sources: map[source]*handshakeQueue{}, known: map[source]bool{}},
+		slots:   connSlots{Limits: c.Limits, anonymous: c.TLS == nil, byIdentity: map[string]connSet{}}, reservedSlots: connSlots{Limits: c.ReservedLimits, byIdentity: map[string]connSet{}},
+	}
+	g.closeDone = sync.OnceFunc(func() { close(g.done) })
+	// Requests on open connections must not wait behind a flood of handshakes. So handshakes leave
+	// them a part of the processors.
+	for i := range g.cpuSlots {
+		g.cpuSlots[i] = make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2))
+	}
+	g.certs = certWatcher{grace: c.CertGrace, conns: map[*watchedConn]bool{}}
+	if c.TLS != nil {
+		g.cfg.TLS = c.TLS.Clone() // http.Server changes the original
+		g.certs.verify = g.cfg.TLS.VerifyConnection
+	}
+	return g
+}
+
+// Addr returns the address of the port.
+func (g *Listener) Addr() net.Addr { return g.inner.Addr() }
+
+// Accept returns the next connection that may stay.
+func (g *Listener) Accept() (net.Conn, error) {
+	g.acceptOnce.Do(func() { g.spawn(g.runAccept) })
+	select {
+	case c := <-g.ready:
+		return c, nil
+	case <-g.done:
+		return nil, net.ErrClosed
+	}
+}
+
+// spawn runs f in a goroutine that Close waits for. It returns false if the gate is closed.
+func (g *Listener) spawn(f func()) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.closed {
+		g.wg.Go(f)
+	}
+	return !g.closed
+}
+
+func (g *Listener) runAccept() {
+	defer g.closeDone()
+	for delay := time.Duration(0); ; {
+		raw, err := g.inner.Accept()
+		if err == nil {
+			delay = 0
+			g.beginHandshake(raw)
+			continue
+		}
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		g.rejections.add(reasonAcceptFailed, "", err)
+		delay = min(max(2*delay, 5*time.Millisecond), time.Second)
+		select {
+		case <-time.After(delay):
+		case <-g.done:
+			return
+		}
+	}
+}
+
+// beginHandshake begins the handshake of a new connection, and drops another one if there are too many.
+func (g *Listener) beginHandshake(raw net.Conn) {
+	c := &conn{Conn: raw, listener: g, source: g.sourceOf(raw)}
+	g.mu.Lock()
+	if g.closed {
+		g.mu.Unlock()
+		_ = raw.Close()
+		return
+	}
+	dropped := g.pending.add(c)
+	g.wg.Go(func() { g.serveConn(c) })
+	g.mu.Unlock()
+	if dropped != nil {
+		g.rejections.add(reasonTooManyHandshakes, dropped.source.String(), nil)
+		_ = dropped.Close()
+	}
+}
+
+// serveConn completes the handshake of c, gives it a place and hands it out.
+func (g *Listener) serveConn(c *conn) {
+	changed := g.trustChanged() // before the certificate is verified, so that no change is missed
+	out, state, err := g.handshake(c)
+	if err != nil {
+		if !c.closed.Load() { // otherwise the gate has dropped it, and counted that
+			g.rejections.add(c.handshakeFailureReason(err), c.source.String(), err)
+		}
+		_ = c.Close()
+		return
+	}
+	reserved := false
+	if c.identity = c.source.String(); g.cfg.TLS != nil {
+		if c.identity, reserved, err = g.cfg.Identify(state); err != nil {
+			g.rejections.add(reasonIdentityDenied, c.source.String(), err)
+			_ = c.Close()
+			return
+		}
+	}
+	if !g.assignSlot(c, reserved) {
+		return
+	}
+	if g.cfg.TLS != nil {
+		c.setCertWatch(g.watchCert(state, changed, func() { _ = c.Close() }))
+	}
+	select {
+	case g.ready <- out:
+	case <-g.done:
+		_ = c.Close()
+	}
+}
+
+// assignSlot gives c a place among the open connections. It returns false if c is closed.
+func (g *Listener) assignSlot(c *conn, reserved bool) bool {
+	c.touch()
+	g.mu.Lock()
+	if c.isRemoved {
+		g.mu.Unlock()
+		return false
+	}
+	g.pending.remove(c)
+	c.slots = &g.slots
+	if reserved {
+		c.slots = &g.reservedSlots
+		g.pending.markKnown(c.source)
+	}
+	out, ok := c.slots.acquire(c)
+	g.mu.Unlock()
+	if out != nil {
+		why := reasonIdleEvicted
+		if out.busy.Load() {
+			why = reasonNoSlot
+		}
+		g.rejections.add(why, out.identity, nil)
+		_ = out.Close()
+	}
+	if !ok {
+		g.rejections.add(reasonNoSlot, c.identity, nil)
+		_ = c.Close()
+	}
+	return ok
+}
+
+// handshake makes the handshake. Without TLS, there is none.
+func (g *Listener) handshake(c *conn) (net.Conn, tls.ConnectionState, error) {
+	if g.cfg.TLS == nil {
+		return c, tls.ConnectionState{}, nil
+	}
+	_ = c.Conn.SetDeadline(time.Now().Add(g.cfg.HandshakeTimeout))
+	t := tls.Server(c, g.cfg.TLS)
+	c.isHandshaking = true
+	err := t.Handshake()
+	c.isHandshaking = false
+	c.releaseCPU()
+	if err != nil {
+		return nil, tls.ConnectionState{}, err
+	}
+	_ = c.Conn.SetDeadline(time.Time{})
+	return t, t.ConnectionState(), nil
+}
+
+// trustChanged returns the channel that is closed when trust changes next.
+func (g *Listener) trustChanged() <-chan struct{} {
+	if g.cfg.TrustChanged == nil {
+		return nil
+	}
+	return g.cfg.TrustChanged()
+}
+
+// ConnState tells the gate which connections carry a request. Use it as the ConnState of an
+// http.Server. Without it, a connection is idle when it receives nothing.
+func (g *Listener) ConnState(nc net.Conn, s http.ConnState) {
+	if c := unwrapConn(nc); c != nil {
+		c.touch()
+		c.busy.Store(s == http.StateActive)
+	}
+}
+
+// UnderlyingConn returns the connection as the listener below the gate has accepted it. nc is one that
+// Accept has returned.
+func UnderlyingConn(nc net.Conn) net.Conn {
+	if c := unwrapConn(nc); c != nil {
+		return c.Conn
+	}
+	return nc
+}
+
+// unwrapConn returns the connection of a gate that nc is, or that nc uses for TLS. It returns nil if there
+// is none.
+func unwrapConn(nc net.Conn) *conn {
+	if t, ok := nc.(interface{ NetConn() net.Conn }); ok { // a *tls.Conn, or one that is embedded
+		nc = t.NetConn()
+	}
+	c, _ := nc.(*conn)
+	return c
+}
+
+// RecordRejection counts a connection that the caller of Accept refuses, and logs it like all others.
+func (g *Listener) RecordRejection(who string, err error) {
+	g.rejections.add(reasonIdentityDenied, who, err)
+}
+
+// Close ends the port and all unfinished handshakes. Connections that Accept has returned stay
+// open, but are no longer judged.
+func (g *Listener) Close() error {
+	g.mu.Lock()
+	g.closed = true
+	unfinished := g.pending.all()
+	g.mu.Unlock()
+	g.closeDone()
+	err := g.inner.Close()
+	for _, c := range unfinished {
+		_ = c.Close()
+	}
+	g.wg.Wait()
+	if errors.Is(err, net.ErrClosed) {
+		return nil
+	}
+	return err
+}
+
+// Stats are the current figures of a gate.
+type Stats struct {
+	PendingHandshakes, Open int
+	Refused                 map[string]uint64 // since the start, by reason
+}
+
+// Stats returns the current figures.
+func (g *Listener) Stats() Stats {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return Stats{g.pending.total, g.slots.open + g.reservedSlots.open, g.rejections.counts()}
+}

@@ -1,0 +1,120 @@
+package connlimit
+
+import (
+	"slices"
+	"time"
+)
+
+// connSlots holds open connections by identity. The mutex of the gate guards it.
+type connSlots struct {
+	Limits
+	anonymous  bool // holders are addresses, because clients have no identity
+	open       int
+	byIdentity map[string]connSet
+}
+
+// connSet is the set of open connections of one identity.
+type connSet map[*conn]struct{}
+
+// activity says how much a connection is needed.
+type activity int
+
+const (
+	activityIdle   activity = iota
+	activityBusy            // it carries a request
+	activityRecent          // it may carry its first request at any moment
+)
+
+// recentActivityWindow is the time after the handshake, or after the last request, in which a connection is fresh.
+const recentActivityWindow = time.Second
+
+// activity returns the use of c. recent is the time since which a connection is fresh, in nanoseconds.
+func (c *conn) activity(recent int64) activity {
+	switch {
+	case c.busy.Load():
+		return activityBusy
+	case c.lastActive.Load() > recent:
+		return activityRecent
+	}
+	return activityIdle
+}
+
+// acquire gives c a place. Another connection makes room for it if necessary:
+//
+//   - If c's identity has no place left, the longest untouched one of its own that is not busy.
+//   - If no place is left at all, one of the identity with the most: an idle one, then a busy one if c's
+//     identity has fewer, then a fresh one. Requests that never end cannot keep the places.
+//   - Without identities, the longest untouched one of the address with the most. Honest requests are
+//     short there, so they end before their turn comes.
+//
+// take returns the connection that made room, which the caller must close. It returns false if there is
+// none.
+func (p *connSlots) acquire(c *conn) (out *conn, ok bool) {
+	mine := p.byIdentity[c.identity]
+	recent := time.Now().Add(-recentActivityWindow).UnixNano() // one look at the clock for thousands of connections
+	switch {
+	case p.anonymous && p.open >= p.Total:
+		out = p.evictionCandidate(recent, 0, activityIdle, activityBusy, activityRecent)
+	case len(mine) >= p.PerIdentity:
+		out = mine.leastRecentlyActive(recent, activityIdle, activityRecent)
+	case p.open >= p.Total:
+		if out = p.evictionCandidate(recent, len(mine), activityIdle); out == nil {
+			out = p.evictionCandidate(recent, len(mine)+2, activityBusy)
+		}
+		if out == nil {
+			out = p.evictionCandidate(recent, len(mine), activityRecent)
+		}
+	default:
+		ok = true
+	}
+	if out != nil {
+		p.release(out)
+		ok = true
+	}
+	if !ok {
+		return nil, false
+	}
+	if mine = p.byIdentity[c.identity]; mine == nil {
+		mine = connSet{}
+		p.byIdentity[c.identity] = mine
+	}
+	mine[c] = struct{}{}
+	p.open++
+	return out, true
+}
+
+// evictionCandidate returns the connection of one of these uses that was longest untouched. It belongs to the identity with
+// the most connections, among those that have such a one, and at least as many as least says.
+func (p *connSlots) evictionCandidate(recent int64, least int, of ...activity) (oldest *conn) {
+	for _, h := range p.byIdentity {
+		if len(h) < least {
+			continue
+		}
+		c := h.leastRecentlyActive(recent, of...)
+		if c != nil && (oldest == nil || len(h) > least || c.lastActive.Load() < oldest.lastActive.Load()) {
+			oldest, least = c, len(h)
+		}
+	}
+	return oldest
+}
+
+func (h connSet) leastRecentlyActive(recent int64, of ...activity) (oldest *conn) {
+	for c := range h {
+		if slices.Contains(of, c.activity(recent)) && (oldest == nil || c.lastActive.Load() < oldest.lastActive.Load()) {
+			oldest = c
+		}
+	}
+	return oldest
+}
+
+func (p *connSlots) release(c *conn) {
+	h := p.byIdentity[c.identity]
+	if _, ok := h[c]; !ok {
+		return
+	}
+	delete(h, c)
+	p.open--
+	if len(h) == 0 {
+		delete(p.byIdentity, c.identity)
+	}
+}

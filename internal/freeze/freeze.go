@@ -1,0 +1,70 @@
+// Package freeze notices that this process stood still. The process was stopped, its machine
+// was paused, or it got no processor time.
+//
+// After a standstill, requests in the sockets may be old. Their clients may have given up, and may
+// have their answers from another server. The server cannot see a client's clock. So a server
+// counts standstills, and remembers the count for each connection that it accepts. It does not
+// handle requests on a connection with a lower count.
+//
+// A Detector reads both the monotonic clock and the wall clock, because either may stop with the
+// process. A step of the wall clock counts as a standstill. This only costs a refused request. When
+// both clocks stop, and are not corrected afterwards, the standstill is not noticed.
+package freeze
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// Threshold is the longest time without a tick that is not a standstill. It is shorter than clients
+// wait for an answer, and longer than a busy machine delays a process.
+const Threshold = 2 * time.Second
+
+const tickInterval = Threshold / 8
+
+// Detector counts standstills. Safe for concurrent use.
+type Detector struct {
+	now func() time.Time
+
+	mu    sync.Mutex // guards the fields below
+	last  time.Time  // time at which the clocks were last read
+	count uint64
+}
+
+// New returns a counter that reads the clock with now, or with time.Now when now is nil. The caller
+// must also call Run.
+func New(now func() time.Time) *Detector {
+	if now == nil {
+		now = time.Now
+	}
+	return &Detector{now: now, last: now()}
+}
+
+// Run reads the clocks regularly until ctx ends. Without it, a long time without requests would
+// look like a standstill.
+func (c *Detector) Run(ctx context.Context) {
+	ticker := time.NewTicker(tickInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+			c.Count()
+		}
+	}
+}
+
+// Count returns the number of standstills. It includes a standstill that has just ended, because
+// the first call afterwards finds that the last reading is too old.
+func (c *Detector) Count() uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := c.now()
+	if now.Sub(c.last) > Threshold || now.Round(0).Sub(c.last.Round(0)) > Threshold {
+		c.count++
+	}
+	c.last = now
+	return c.count
+}

@@ -1,0 +1,61 @@
+package keymanager
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Initialize creates the root key of a new cluster.
+func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
+	if !c.replica.View().IsBootstrapped() {
+		return secret.Errorf(secret.CodeUnavailable, "the cluster is still being formed: all peers must be up for that")
+	}
+	keepers := c.keepers.sealKeepers()
+	if q.Shares == 0 {
+		q.Shares = len(keepers)
+	}
+	if q.Threshold == 0 {
+		q.Threshold = q.Shares/2 + 1
+	}
+	if q.Shares != len(keepers) {
+		return secret.Invalid("shares", "their number must be that of the Keepers that this peer knows")
+	}
+	if !q.NewCluster {
+		if err := c.cfg.CheckInitAllowed(ctx); err != nil {
+			return err
+		}
+	}
+	err := c.seal.Initialize(ctx, c.ledger(), seal.SplitOptions{Keepers: keepers, Shares: q.Shares, Threshold: q.Threshold, AllowSingleShare: q.AllowSingleShare})
+	if err != nil {
+		return initializeError(err)
+	}
+	// The cluster is initialised now, even if this peer cannot serve yet.
+	if err := c.startServing(ctx); err != nil {
+		c.log.Warn("initialised, but this peer does not serve yet; it is tried again", "error", err)
+	}
+	return nil
+}
+
+func initializeError(err error) error {
+	var placement *seal.PlacementError
+	isForeign := func(r seal.KeeperReport) bool { return r.Health == seal.HealthForeign }
+	switch {
+	case errors.Is(err, seal.ErrAlreadyInitialized):
+		return &secret.Error{Code: secret.CodeConflict, Message: "the cluster has its root key already; nothing was changed", Cause: err}
+	case errors.Is(err, seal.ErrSuperseded):
+		return &secret.Error{Code: secret.CodeConflict, Message: "another initialisation overtook this one; see 'spikectl status'", Cause: err}
+	case errors.Is(err, seal.ErrInvalidShareSet):
+		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares and threshold", Message: err.Error()}
+	case errors.As(err, &placement) && slices.ContainsFunc(placement.Reports, isForeign):
+		return &secret.Error{Code: secret.CodeConflict, Reason: "keepers_taken", Message: placement.Error(), Cause: err}
+	case errors.As(err, &placement):
+		return &secret.Error{Code: secret.CodeUnavailable, Message: placement.Error(), Cause: err}
+	}
+	return replica.WrapUnavailable(err)
+}

@@ -1,0 +1,222 @@
+// Package keymanager manages the keys at one peer. It gets them from the Keepers or from recovery
+// shares, and follows the cluster's keyring. It drops them when an operator seals the cluster or
+// the peer. It also gives Keepers their shares again, and rotates and replaces keys.
+//
+// The package assumes that the state machine calls Changed for each change, and that the door
+// serves only while it is open. It guarantees:
+//
+//   - Keys are dropped while the entry that seals the cluster is applied. So this peer serves no
+//     newer state with them.
+//   - While an operator's seal holds, no keys come back, not even after a restart.
+//   - Without force, no request of an operator destroys the last copy of the root key
+//     (lastkeys.go).
+//
+// Package seal has the cryptography. This package decides when to use it, and with which state.
+package keymanager
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/replica/rpc"
+	"github.com/spike-ha/spike-ha/internal/timeslice"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/seal/keeper"
+)
+
+const (
+	stepTimeout = 5 * time.Second // bound on one step of a loop
+	// KeeperTimeout bounds a call to one Keeper. It is shorter than a step, so that a step can
+	// finish even if Keepers hang.
+	KeeperTimeout = 3 * time.Second
+	// maxUnsealBackoff bounds the pause between attempts to unseal.
+	maxUnsealBackoff = 5 * time.Second
+)
+
+// Store serves requests that need the keys.
+type Store interface {
+	// Open starts serving. It fails if the cluster was sealed in the meantime.
+	Open() error
+	Close()
+	Sealed() bool
+	// RunSystemOp runs act and records it as an action of this peer itself. The parameter by is the
+	// setting or the earlier request that caused it.
+	RunSystemOp(id, op, by, detail string, act func() error) error
+}
+
+// MemberKeyStatus is a member's report about its keys.
+type MemberKeyStatus struct {
+	ID            string
+	IsUnreachable bool // the member does not answer
+	IsForming     bool // the member belongs to no formed cluster yet
+	IsVoter       bool
+	IsServing     bool     // the member serves requests with its keys
+	ShareSet      string   // share set whose root key it uses, in hex; empty if it has none
+	Keepers       []string // names of the Keepers that it knows
+}
+
+// Members reports the state of the members.
+type Members interface {
+	// KeyStatuses asks every member, including this peer.
+	KeyStatuses() []MemberKeyStatus
+	// LeaderKeyStatus asks the leader. It returns false if no leader is known.
+	LeaderKeyStatus() (MemberKeyStatus, bool)
+	// OtherIDs returns the ids of the other members.
+	OtherIDs() []string
+	// Roster returns the members as this peer knows them, for the Keepers.
+	Roster() keeper.MemberList
+}
+
+// Config has the settings of a Manager and the other parts of its peer.
+type Config struct {
+	PeerID    string // id of this peer
+	DataDir   string // data directory; it contains the mark of a sealed peer
+	Replica   *replica.Replica
+	Seal      *seal.Seal
+	Keepers   []Keeper
+	Store     Store
+	Members   Members
+	Transport rpc.Transport
+	Scheduler *timeslice.Scheduler // of all long requests at this peer
+	// Incarnation returns the incarnation of the peer's data.
+	Incarnation func() uint64
+	// CheckMayUnseal returns an error if this peer may not have keys, for example because it is no longer a
+	// member.
+	CheckMayUnseal func() error
+	// BeforeServing is called each time before the door opens. The door stays closed if it returns
+	// an error.
+	BeforeServing func(context.Context) error
+	// CheckInitAllowed returns an error if the cluster should not get a root key.
+	CheckInitAllowed func(context.Context) error
+
+	KeeperRefillInterval time.Duration // time between two refills of the Keepers
+	KeyMaxAge            time.Duration // age at which a key is rotated; 0 means never
+	// QuorumTime returns a time that a majority confirms, for the age of keys. KeyMaxAge needs it.
+	QuorumTime func(context.Context) (time.Time, error)
+	Now        func() time.Time
+	Logger     *slog.Logger
+}
+
+// Manager manages the keys at one peer. It is safe for concurrent use.
+type Manager struct {
+	cfg     Config
+	replica *replica.Replica
+	seal    *seal.Seal
+	store   Store
+	log     *slog.Logger
+	now     func() time.Time
+	ctx     context.Context // ends when the peer stops
+
+	shareCollector *seal.ShareCollector // collected recovery shares
+	keepers        *keeperMonitor
+	rosterAlarm    rosterAlarm
+	wake           chan struct{} // wakes the unsealing loop
+	// keyringMu orders the calls of seal.Follow: each view taken under it is newer than the previous
+	// one.
+	keyringMu sync.Mutex
+
+	peerSealMu sync.Mutex  // held while an operator seals or unseals this peer
+	peerSealed atomic.Bool // an operator sealed this peer, not the cluster
+	// leavingCount counts the reasons why this peer may soon lose its keys. While it is above 0, other
+	// peers do not count on them.
+	leavingCount   atomic.Int32
+	removalNotices *removalNotices // removals of this peer that are in flight
+
+	mu           sync.Mutex // guards reason
+	sealedReason string     // why this peer lacks the keys that it should have
+}
+
+// New returns a Manager. It checks whether an operator has sealed this peer. All work ends with
+// life.
+func New(ctx context.Context, cfg Config) (*Manager, error) {
+	c := &Manager{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, store: cfg.Store, log: cfg.Logger, now: cfg.Now, ctx: ctx,
+		shareCollector: seal.NewShareCollector(), wake: make(chan struct{}, 1)}
+	c.keepers = &keeperMonitor{ctx: ctx, list: cfg.Keepers, replica: cfg.Replica, seal: cfg.Seal, log: cfg.Logger, now: cfg.Now, lastContact: make(map[string]time.Time)}
+	c.removalNotices = &removalNotices{now: cfg.Now, expiry: make(map[string]time.Time)}
+	if err := c.loadSealMarker(); err != nil {
+		return nil, err
+	}
+	return c, nil
+}
+
+// RegisterHandlers starts to answer the calls of other peers.
+func (c *Manager) RegisterHandlers() {
+	rpc.Handle(c.cfg.Transport, rpcSeal, c.handleSeal)
+	rpc.Handle(c.cfg.Transport, rpcProve, c.handleProve)
+	rpc.Handle(c.cfg.Transport, rpcRemovalNotice, c.removalNotices.handleNotice)
+	rpc.Handle(c.cfg.Transport, rpcSubmitShare, c.handleSubmitShare)
+	rpc.Handle(c.cfg.Transport, rpcTriggerUnseal, func(context.Context, struct{}) (struct{}, error) { c.TriggerUnseal(); return struct{}{}, nil })
+}
+
+// Run runs the loops that unseal, refill and rotate, until the peer stops.
+func (c *Manager) Run() {
+	var loops sync.WaitGroup
+	for _, loop := range []func(){c.runUnseal, c.runKeeperRefill, c.runKeyRotation} {
+		loops.Go(loop)
+	}
+	loops.Wait()
+}
+
+// stepContext returns a context for one step of a loop.
+func (c *Manager) stepContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(c.ctx, stepTimeout)
+}
+
+// Changed implements fsm.Observer.
+func (c *Manager) Changed(d fsm.Delta) {
+	if !d.Seal && !d.Reset {
+		return
+	}
+	if d.View.Seal().Sealed {
+		// This runs while the entry is applied, so this peer serves no newer state with the keys.
+		c.dropKeys()
+	} else {
+		// This also runs while the entry is applied. This peer publishes no later entry until it
+		// uses the keys that the entry may need, or until it is sealed.
+		_ = c.syncKeyring()
+	}
+	c.TriggerUnseal()
+}
+
+// TriggerUnseal makes this peer check at once whether it should have keys.
+func (c *Manager) TriggerUnseal() {
+	select {
+	case c.wake <- struct{}{}:
+	default:
+	}
+}
+
+// MarkLeaving announces that this peer stops, so that other peers do not count on its keys.
+func (c *Manager) MarkLeaving() { c.leavingCount.Add(1) }
+
+// IsLeaving reports whether this peer may soon lose its keys.
+//
+// A notice counts only while the peer serves. Otherwise its report would show no sign of its keys,
+// and the check of the removal would find nothing to lose.
+func (c *Manager) IsLeaving() bool {
+	return c.leavingCount.Load() > 0 || c.removalNotices.hasAny() && !c.store.Sealed()
+}
+
+// WipeCollectedShares wipes the collected recovery shares. In a running cluster, only the leader collects
+// them.
+func (c *Manager) WipeCollectedShares() { c.shareCollector.Close() }
+
+// MissingKeysReason returns the reason why this peer lacks the keys that it should have, or an empty string.
+func (c *Manager) MissingKeysReason() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.sealedReason
+}
+
+func (c *Manager) setMissingKeysReason(reason string) (changed bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	changed = c.sealedReason != reason
+	c.sealedReason = reason
+	return changed
+}

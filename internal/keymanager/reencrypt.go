@@ -1,0 +1,194 @@
+package keymanager
+
+import (
+	"bytes"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/failpoint"
+	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/wait"
+	"github.com/spike-ha/spike-ha/seal"
+)
+
+const (
+	// A batch is one entry of the log. Its size changes within these bounds, so that an entry takes
+	// about targetBatchTime. Then no client's write waits long behind it.
+	targetBatchTime = 10 * time.Millisecond
+	minBatchRecords = 64
+	maxBatchRecords = fsm.MaxResealRecords
+	maxBatchBytes   = 256 << 10
+)
+
+var errNotLeader = errors.New("this peer does not lead any more")
+
+// reencryptStaleRecords finds all records under a retired data key and encrypts them again under the current one.
+// When there are none left, it archives the retired keys. No write can add such a record: it names
+// the key that it uses, and the state machine refuses a retired one. A restore can, so the keys are
+// archived only in the generation that was searched.
+func (c *Manager) reencryptStaleRecords() error {
+	retired, err := c.seal.RetiredEpochs(seal.PurposeData)
+	if err != nil || len(retired) == 0 {
+		return err
+	}
+	stale := func(sealed []byte) bool {
+		epoch := seal.RecordEpoch(sealed)
+		return slices.ContainsFunc(retired, func(id []byte) bool { return bytes.Equal(id, epoch) })
+	}
+	view := c.replica.View() // read after the keys, so it includes the entry that retired them
+	b := reencryptBatch{c: c, generation: view.Seal().Generation, maxRecords: 2 * minBatchRecords}
+	for s := range view.Secrets() {
+		if stale(s.Custom) {
+			if err := b.addSecretPart(s, replica.KindCustom, 0, s.Custom); err != nil {
+				return err
+			}
+		}
+		for _, v := range s.Versions {
+			if stale(v.Value) {
+				if err := b.addSecretPart(s, replica.KindValue, v.Version, v.Value); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	for p := range view.Policies() {
+		if stale(p.Body) {
+			if err := b.addPolicy(p); err != nil {
+				return err
+			}
+		}
+	}
+	switch {
+	// Some were found, so the next call looks again for records that changed in the meantime.
+	case b.staleCount > 0:
+		if err := b.flush(); err != nil {
+			return err
+		}
+		if b.reencryptedCount > 0 {
+			c.log.Info("records were sealed anew", "records", b.reencryptedCount, "found", b.staleCount, "damaged", b.damagedCount)
+		}
+		return nil
+	case !c.replica.IsLeader():
+		return errNotLeader
+	}
+	ctx, cancel := c.stepContext()
+	defer cancel()
+	var ids []string
+	for _, id := range retired {
+		ids = append(ids, hex.EncodeToString(id))
+	}
+	failpoint.Hit(failpoint.NodeArchiveBefore)
+	return c.store.RunSystemOp(rotationRequestID, "key.archive", "key rotation", "data "+strings.Join(ids, " "), func() error {
+		return replica.TranslateKeyringError(c.seal.ArchiveKeys(ctx, c.ledger(), seal.PurposeData, retired, b.generation))
+	})
+}
+
+// reencryptBatch collects ciphertexts until they fill an entry.
+type reencryptBatch struct {
+	c *Manager
+	// generation is that of the seal in the view that reseal reads. A restore in the meantime
+	// changes it, because it may bring other records with the same revisions.
+	generation       uint64
+	epoch            []byte // data key of the ciphertexts in op, or an older one
+	op               *fsmpb.Reseal
+	maxRecords       int // current limit of records in the batch
+	count            int
+	bytes            int
+	staleCount       int // stale records in all batches
+	reencryptedCount int // replaced records in all batches
+	damagedCount     int // damaged records in all batches, which keep their key from being archived
+}
+
+// addSecretPart adds a value of a secret, or with version 0 its custom metadata.
+func (b *reencryptBatch) addSecretPart(s *fsmpb.Secret, kind replica.Kind, version uint64, stale []byte) error {
+	sealed, err := b.reencrypt(kind, fsm.Token(s.Token), version, stale)
+	if sealed != nil {
+		b.op.Versions = append(b.op.Versions, &fsmpb.ResealedVersion{Token: s.Token, Revision: s.Revision, Version: version, Value: sealed})
+	}
+	return err
+}
+
+func (b *reencryptBatch) addPolicy(p *fsmpb.Policy) error {
+	sealed, err := b.reencrypt(replica.KindPolicy, fsm.Token(p.Token), 0, p.Body)
+	if sealed != nil {
+		b.op.Policies = append(b.op.Policies, &fsmpb.ResealedPolicy{Token: p.Token, Revision: p.Revision, Body: sealed})
+	}
+	return err
+}
+
+// reencrypt returns the ciphertext under the current key, or nil if the old one does not decrypt.
+func (b *reencryptBatch) reencrypt(kind replica.Kind, token fsm.Token, version uint64, stale []byte) ([]byte, error) {
+	b.staleCount++
+	if b.count >= b.maxRecords || b.bytes+len(stale) > maxBatchBytes && b.count > 0 {
+		if err := b.flush(); err != nil {
+			return nil, err
+		}
+	}
+	k := replica.Keys{Seal: b.c.seal}
+	if b.op == nil {
+		epoch, err := k.DataEpoch() // read before anything is encrypted, as for any write
+		if err != nil {
+			return nil, err
+		}
+		b.op, b.epoch = &fsmpb.Reseal{}, epoch
+	}
+	plain, err := k.Decrypt(kind, token, version, stale)
+	if errors.Is(err, seal.ErrDecrypt) {
+		b.damagedCount++
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer clear(plain)
+	sealed, err := k.Encrypt(kind, token, version, plain)
+	if err != nil {
+		return nil, err
+	}
+	b.count++
+	b.bytes += len(sealed)
+	return sealed, nil
+}
+
+// flush proposes the collected records, and then waits for as long as that took. So clients have at
+// least half of the log's capacity, and more when the log is slow.
+func (b *reencryptBatch) flush() error {
+	if b.count == 0 {
+		return nil
+	}
+	if !b.c.replica.IsLeader() {
+		return errNotLeader
+	}
+	ctx, cancel := b.c.stepContext()
+	defer cancel()
+	began := time.Now()
+	failpoint.Hit(failpoint.NodeResealBefore)
+	result, err := b.c.replica.ProposeCommand(ctx, &fsmpb.Command{Basis: &fsmpb.Basis{DataEpoch: b.epoch, SealGeneration: &b.generation}, Op: &fsmpb.Command_Reseal{Reseal: b.op}})
+	switch {
+	case err != nil:
+		return err
+	case result.Code != fsmpb.Code_OK:
+		return fmt.Errorf("the state machine refused it: %s", result.Code)
+	}
+	failpoint.Hit(failpoint.NodeResealAfter)
+	b.reencryptedCount += int(result.Resealed)
+	b.op, b.count, b.bytes = nil, 0, 0
+	took := time.Since(began)
+	switch {
+	case took < targetBatchTime:
+		b.maxRecords = min(b.maxRecords*2, maxBatchRecords)
+	case took > 2*targetBatchTime:
+		b.maxRecords = max(b.maxRecords/2, minBatchRecords)
+	}
+	if !wait.Sleep(b.c.ctx, took) {
+		return context.Canceled
+	}
+	return nil
+}

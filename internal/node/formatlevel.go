@@ -1,0 +1,57 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/fsm"
+	"github.com/spike-ha/spike-ha/fsm/fsmpb"
+	"github.com/spike-ha/spike-ha/internal/wait"
+)
+
+// formatUpgradeInterval is the time between two checks whether the format level can rise.
+const formatUpgradeInterval = 5 * time.Second
+
+// runFormatUpgrade makes the leader raise the cluster's format level to the lowest level that all
+// members support, learners included. Every member must have just reported its level, because a
+// peer that is down may return with its old build. The level rises automatically once the last
+// member is upgraded, and never falls.
+func (n *Node) runFormatUpgrade() {
+	for wait.Sleep(n.ctx, formatUpgradeInterval) {
+		if !n.replica.IsLeader() || n.replica.View().Level() >= fsm.Level {
+			continue
+		}
+		ctx, cancel := n.stepContext()
+		if err := n.raiseFormatLevel(ctx); err != nil {
+			n.log.Warn("the format level could not be raised; it is tried again", "error", err)
+		}
+		cancel()
+	}
+}
+
+// lowestSupportedLevel returns the lowest level that the members support, and whether all have reported
+// theirs. If formed is set, members that are still forming do not count as having reported.
+func (n *Node) lowestSupportedLevel(formed bool) (lowest uint32, all bool) {
+	lowest, all = fsm.Level, true
+	for _, p := range n.fetchPeerStatuses(n.cluster.Status().Members) {
+		if !p.Reachable || formed && p.State == string(cluster.StateForming) {
+			all = false
+			continue
+		}
+		lowest = min(lowest, max(p.FormatLevel, fsm.FirstLevel)) // builds of the first level do not report it
+	}
+	return lowest, all
+}
+
+func (n *Node) raiseFormatLevel(ctx context.Context) error {
+	lowest, all := n.lowestSupportedLevel(true)
+	if view := n.replica.View(); !all || !view.IsBootstrapped() || lowest <= view.Level() {
+		return nil
+	}
+	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_RaiseLevel{RaiseLevel: &fsmpb.RaiseLevel{Level: lowest}}})
+	if err == nil && result.Code == fsmpb.Code_OK {
+		n.log.Info("all members know a newer format level, which is the cluster's now", "level", lowest)
+	}
+	return err
+}

@@ -1,0 +1,120 @@
+package store
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/spike-ha/spike-ha/internal/audit"
+	"github.com/spike-ha/spike-ha/internal/policy"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// AdminOp is an operation on the cluster itself rather than on its contents.
+type AdminOp struct {
+	Op     string        // name in the audit log
+	Roles  []secret.Role // roles that may do it; no policy can grant it (SPIKE ADR-0029)
+	Object string        // name that it is about; the audit log gets its hash
+	Detail string        // more, for the audit log; its length must not depend on the caller
+}
+
+// AuthorizeAdminRead authorises and records a request to look at the cluster. It asks no other peer and needs
+// no keys, so that operators can look at a broken cluster.
+func (s *Store) AuthorizeAdminRead(r Request, a AdminOp) error {
+	return s.authorizeAdminOp(r, a, audit.PhaseDecision)
+}
+
+// RunAdminOp runs do, which changes the cluster. It records the intent first and the outcome
+// afterwards. do may add details of the outcome to a.Detail.
+func (s *Store) RunAdminOp(r Request, a *AdminOp, do func() error) error {
+	err := s.authorizeAdminOp(r, *a, audit.PhaseIntent)
+	if !isAudited(err) || !slices.Contains(a.Roles, r.Caller.Role) {
+		return err
+	}
+	if err == nil {
+		err = r.checkNotPaused()
+	}
+	if err == nil {
+		err = do()
+	}
+	return s.auditOutcome(r, audit.Record{Op: a.Op, Decision: audit.DecisionAllow, Detail: a.Detail}, err)
+}
+
+func (s *Store) authorizeAdminOp(r Request, a AdminOp, phase string) error {
+	if !slices.Contains(a.Roles, r.Caller.Role) {
+		return s.deny(r, a.Op, a.Object, nil)
+	}
+	record := audit.Record{Op: a.Op, Phase: phase, Path: a.Object, Decision: audit.DecisionAllow, GrantedBy: "role " + string(r.Caller.Role), Detail: a.Detail, Index: s.Index()}
+	return s.writeAudit(r, record, phase == audit.PhaseIntent)
+}
+
+// RunSystemOp runs act, which this peer does without a request, and records it. The reason, by,
+// is a setting or an earlier request. id is the request id in the audit log.
+func (s *Store) RunSystemOp(id, op, by, detail string, act func() error) error {
+	r := Request{ID: id, Caller: s.cfg.Self}
+	a := audit.Record{Op: op, Phase: audit.PhaseIntent, Decision: audit.DecisionAllow, GrantedBy: by, Detail: detail, Index: s.Index()}
+	err := s.writeAudit(r, a, true)
+	if !isAudited(err) {
+		return err
+	}
+	if err == nil {
+		err = act()
+	}
+	return s.auditOutcome(r, a, err)
+}
+
+// AuditCommittedChange durably records a change that the log committed at index, whichever peer asked for it.
+func (s *Store) AuditCommittedChange(op, detail string, index uint64) error {
+	a := audit.Record{Op: op, Phase: audit.PhaseDecision, Decision: audit.DecisionAllow, GrantedBy: "the log", Detail: detail, Index: index}
+	return s.writeAudit(Request{ID: "log", Caller: s.cfg.Self}, a, true)
+}
+
+// auditOutcome records the outcome of a change whose intent was recorded.
+func (s *Store) auditOutcome(r Request, outcome audit.Record, err error) error {
+	outcome.Phase, outcome.Result, outcome.GrantedBy, outcome.Index = audit.PhaseOutcome, "ok", "", s.Index()
+	if err != nil {
+		outcome.Decision, outcome.Result = auditResultOf(err)
+	}
+	if auditErr := s.writeAudit(r, outcome, true); auditErr != nil {
+		if outcome.Decision != audit.DecisionRefuse { // the change may have been made, so the answer must not deny it
+			return unknownOutcomeError(auditErr)
+		}
+		return auditErr
+	}
+	return err
+}
+
+// CanListAll reports whether caller may know the names of all secrets, by its role or by a policy. It
+// records nothing: the operation that shows the names has a record. A policy counts only if a quorum
+// confirms it within a second.
+func (s *Store) CanListAll(ctx context.Context, caller secret.Caller) bool {
+	if policy.RoleGrants(caller.Role, secret.SystemSecrets) {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	p, err := s.linearizableState(ctx)
+	return err == nil && p.policies.Decide(caller, secret.List, secret.SystemSecrets).Allowed
+}
+
+// Sealed reports whether the store is shut: this process has no keys, or does not follow the
+// state yet.
+func (s *Store) Sealed() bool { return s.state.Load() == nil }
+
+// RejectSealed records and returns the refusal of a request that cannot be examined, because
+// this peer has no keys.
+func (s *Store) RejectSealed(r Request) error {
+	_, err := s.localState()
+	if err == nil { // unsealed in the meantime: the caller may retry
+		err = secret.Errorf(secret.CodeUnavailable, "this peer was sealed until this moment; ask again")
+	}
+	return s.rejectBeforeAuthorization(r, "sealed", "", err)
+}
+
+// RejectInvalidPolicy answers a request to write an invalid policy. Callers that may write policies
+// get the error invalid. All others get a denial.
+func (s *Store) RejectInvalidPolicy(ctx context.Context, r Request, name string, invalid error) error {
+	_, err := s.write(ctx, r, writeOp{op: "policy.put", fingerprint: fingerprintOf(name, invalid.Error()),
+		checks: []accessCheck{{op: "policy.put", object: name, path: secret.SystemPolicies, permission: secret.Write}}, validate: func() error { return invalid }})
+	return err
+}

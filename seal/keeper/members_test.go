@@ -1,0 +1,213 @@
+package keeper_test
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/spike-ha/spike-ha/internal/identity/devca"
+	"github.com/spike-ha/spike-ha/internal/rehearsal"
+	"github.com/spike-ha/spike-ha/seal"
+	"github.com/spike-ha/spike-ha/seal/keeper"
+)
+
+// A Keeper that knows the members of its cluster gives nothing to other Nexus peers, and takes
+// nothing from them. The newest roster counts, in whatever order the rosters arrive.
+func TestMembersOnly(t *testing.T) {
+	t.Parallel()
+	a := authority(t, "spike.ist")
+	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+	peer := func(id string, index uint64, members ...string) *keeper.Client {
+		t.Helper()
+		return isInTrustDomains(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
+	}
+	may := func(what string, err error) {
+		t.Helper()
+		if err != nil {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+	mayNot := func(what string, err error) {
+		t.Helper()
+		if !errors.Is(err, seal.ErrNotMember) {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+	ctx, at := t.Context(), slot(1, 1, 1, 1)
+	fetch := func(c *keeper.Client) error {
+		got, err := c.Fetch(ctx, at)
+		if err == nil && !slices.Equal(got, share(7)) {
+			t.Errorf("the share is %x", got)
+		}
+		return err
+	}
+	one, two := peer("n1", 5, "n1", "n2"), peer("n2", 5, "n1", "n2")
+	may("the first share", one.Place(ctx, at, share(7)))
+	may("a member", fetch(two))
+
+	stray := peer("n3", 9, "n3")
+	mayNot("a stranger fetches", fetch(stray))
+	_, err := stray.Prove(ctx, at, [32]byte{})
+	mayNot("a stranger asks for a proof", err)
+	mayNot("a stranger places", stray.Place(ctx, at, share(8)))
+	mayNot("a stranger places another set", stray.Place(ctx, slot(1, 1, 2, 1), share(7)))
+	mayNot("a stranger settles", stray.Activate(ctx, at.Cluster, at.Set, 1))
+	may("a member after that", fetch(two))
+
+	may("another roster", peer("n1", 8, "n1", "n3").Activate(ctx, at.Cluster, at.Set, 2))
+	mayNot("a removed member", fetch(two))
+	may("an older roster", one.Activate(ctx, at.Cluster, at.Set, 2))
+	mayNot("a removed member after an older roster", fetch(two))
+	may("a new member", fetch(stray))
+
+	// A new leader has the root key from recovery shares, and no member introduced it.
+	leader := peer("n4", 10, "n1", "n4")
+	mayNot("a peer that is not introduced", fetch(leader))
+	may("a peer that has the share", leader.Place(ctx, at, share(7)))
+	may("that peer afterwards", fetch(leader))
+}
+
+// isInTrustDomains returns a client of a Keeper for a peer that knows these members.
+func isInTrustDomains(t *testing.T, a *devca.Authority, url, id string, roster keeper.MemberList) *keeper.Client {
+	t.Helper()
+	c, err := keeper.NewClient(keeper.ClientOptions{Name: "keeper-1", URL: url, TrustDomains: trust.Nexus, Source: issued(t, a, "/spike/nexus/"+id, time.Hour),
+		Members: func() keeper.MemberList { return roster }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(c.Close)
+	return c
+}
+
+// A recovery may have been a mistake. The cluster can then go on from a member that it left out, so
+// that member can still have the share of that time: but no later one, and nothing once it was removed.
+func TestMembersThatARecoveryLeftOut(t *testing.T) {
+	t.Parallel()
+	a := authority(t, "spike.ist")
+	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+	ctx, at := t.Context(), slot(1, 1, 1, 1)
+	settle := func(id string, incarnation, index uint64, members ...string) {
+		t.Helper()
+		c := isInTrustDomains(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: incarnation, Index: index})
+		if err := c.Activate(ctx, at.Cluster, at.Set, index); err != nil {
+			t.Fatal(err)
+		}
+	}
+	fetch := func(id string, at seal.ShareRef, want error) {
+		t.Helper()
+		c := isInTrustDomains(t, a, r.url, id, keeper.MemberList{})
+		if _, err := c.Fetch(ctx, at); !errors.Is(err, want) {
+			t.Errorf("%s: %v, not %v", id, err, want)
+		}
+	}
+	one := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1", "n2", "n3", "n4"}, Incarnation: 1, Index: 5})
+	if err := one.Place(ctx, at, share(7)); err != nil {
+		t.Fatal(err)
+	}
+	settle("n1", 1, 6, "n1", "n2", "n3") // n4 is removed
+	settle("n3", 70, 3, "n3")            // and n3 recovered alone
+	fetch("n1", at, nil)
+	fetch("n4", at, seal.ErrNotMember)
+	settle("n3", 70, 4, "n3", "n2")
+	settle("n3", 70, 5, "n3")
+	fetch("n2", at, seal.ErrNotMember)
+
+	settle("n1", 90, 2, "n1") // the cluster goes on from n1, and not from n3
+	fetch("n1", at, nil)
+	fetch("n3", at, nil)
+	later := slot(1, 90, 2, 1)
+	two := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: 90, Index: 8})
+	if err := two.Place(ctx, later, share(8)); err != nil {
+		t.Fatal(err)
+	}
+	fetch("n3", later, seal.ErrNotMember)
+}
+
+// A stranger writes to a Keeper that has just restarted, with a roster that names itself and can never be
+// overtaken. That roster gives no right to a share that a member brings afterwards.
+func TestPlantedRosterOpensNoOtherShare(t *testing.T) {
+	t.Parallel()
+	real := slot(1, 1, 1, 1)
+	for name, planted := range map[string]struct {
+		at      seal.ShareRef
+		settles bool
+	}{
+		"another set":           {at: slot(1, 1, 9, 1)},
+		"another set, settled":  {at: slot(1, 1, 9, 1), settles: true},
+		"the real set":          {at: real},
+		"the real set, settled": {at: real, settles: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, ctx := authority(t, "spike.ist"), t.Context()
+			r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+			peer := func(id string, index uint64, members ...string) *keeper.Client {
+				return isInTrustDomains(t, a, r.url, id, keeper.MemberList{IDs: members, Incarnation: 1, Index: index})
+			}
+			stranger := peer("evil", 1<<62, "n1", "n2", "evil")
+			plant := func() error {
+				err := stranger.Place(ctx, planted.at, share(9))
+				if planted.settles {
+					err = errors.Join(err, stranger.Activate(ctx, planted.at.Cluster, planted.at.Set, 1<<62))
+				}
+				return err
+			}
+			if err := errors.Join(plant(), peer("n1", 5, "n1", "n2").Place(ctx, real, share(7))); err != nil {
+				t.Fatal(err)
+			}
+			_ = plant() // whatever the Keeper answers, it must give nothing away
+			_ = stranger.Activate(ctx, real.Cluster, real.Set, 1<<62)
+			if _, err := stranger.Fetch(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+				t.Errorf("the stranger fetches the real share: %v", err)
+			}
+			removed := peer("n2", 5, "n1", "n2")
+			if _, err := removed.Fetch(ctx, real); err != nil {
+				t.Errorf("a member fetches the real share: %v", err)
+			}
+			_ = peer("n1", 6, "n1").Activate(ctx, real.Cluster, real.Set, 6) // stale beside a planted current share
+			if _, err := removed.Fetch(ctx, real); !errors.Is(err, seal.ErrNotMember) {
+				t.Errorf("a removed member fetches the real share: %v", err)
+			}
+		})
+	}
+}
+
+// A share that came without a roster is for its sender alone.
+func TestShareWithoutRoster(t *testing.T) {
+	t.Parallel()
+	a, ctx, at := authority(t, "spike.ist"), t.Context(), slot(1, 1, 1, 1)
+	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+	if err := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{}).Place(ctx, at, share(7)); err != nil {
+		t.Fatal(err)
+	}
+	for id, want := range map[string]error{"n1": nil, "n2": seal.ErrNotMember} {
+		if _, err := isInTrustDomains(t, a, r.url, id, keeper.MemberList{}).Fetch(ctx, at); !errors.Is(err, want) {
+			t.Errorf("%s: %v, not %v", id, err, want)
+		}
+	}
+}
+
+// A rehearsal has the real cluster's id, shares and names, and a higher incarnation. It gets neither its
+// roster nor its keys into a Keeper of that cluster.
+func TestRehearsalCannotUseProductionKeeper(t *testing.T) {
+	t.Parallel()
+	a := authority(t, "spike.ist")
+	r := serve(t, a, "keeper-1", keeper.ServerOptions{})
+	ctx, at := t.Context(), slot(1, 1, 1, 1)
+	test := isInTrustDomains(t, a, r.url, "n1", keeper.MemberList{IDs: []string{"n1"}, Incarnation: rehearsal.IncarnationFor(2), Index: 9})
+	production := isInTrustDomains(t, a, r.url, "n2", keeper.MemberList{IDs: []string{"n1", "n2"}, Incarnation: 1, Index: 5})
+	// The rehearsal is first at a Keeper that has restarted.
+	if err := errors.Join(test.Place(ctx, at, share(7)), production.Place(ctx, at, share(7))); err != nil {
+		t.Fatal(err)
+	}
+	for what, err := range map[string]error{"the same share": test.Place(ctx, at, share(7)),
+		"a rekey": test.Place(ctx, slot(1, 1, 2, 1), share(8)), "settling": test.Activate(ctx, at.Cluster, at.Set, 9)} {
+		if !errors.Is(err, seal.ErrOtherCluster) {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+	if _, err := production.Fetch(ctx, at); err != nil {
+		t.Error(err)
+	}
+}

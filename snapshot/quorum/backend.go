@@ -1,0 +1,331 @@
+package quorum
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spike-ha/spike-ha/snapshot"
+)
+
+// Backend is the part of a bucket below a prefix.
+type Backend struct {
+	snapshot.Bucket
+	Prefix string // empty, or segments joined by slashes
+	Name   string // location for people, different for each store
+}
+
+// String returns the name.
+func (s Backend) String() string { return s.Name }
+
+// path returns the name in the store's bucket of the object with this name.
+func (s Backend) path(name string) string {
+	if s.Prefix == "" {
+		return name
+	}
+	return s.Prefix + "/" + name
+}
+
+// trackedBackend is a Backend that is given up when it makes no progress, and that remembers its failures. It
+// implements snapshot.Replica.
+type trackedBackend struct {
+	Backend
+
+	corrupt sync.Map // names of the objects that are not authentic
+
+	mu            sync.Mutex   // guards the rest
+	fault         BackendFault // last failure
+	failing       bool         // the store has not worked since then
+	cooldownUntil time.Time    // the store rests until then; zero if it has worked since its last rest
+	stuckCalls    int          // calls that were given up, and have not returned
+}
+
+// maxStuckCalls bounds the calls that a store can hold forever. In a file system that hangs, each holds a
+// thread.
+const maxStuckCalls = 16
+
+var errTooSlow = fmt.Errorf("%w: it is slower than the others, or does not answer", snapshot.ErrUnavailable)
+
+// health reports whether the last call failed, and whether other stores should be asked first.
+func (s *trackedBackend) health() (failed, rests bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return !s.cooldownUntil.IsZero(), s.stuckCalls > 0 || time.Now().Before(s.cooldownUntil)
+}
+
+func (s *trackedBackend) lastFault() BackendFault {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.fault
+}
+
+// recordResult remembers the outcome of a call. A refusal says nothing, because some credentials may only
+// do part of what a Bucket does.
+func (s *trackedBackend) recordResult(err error) {
+	switch {
+	case errors.Is(err, snapshot.ErrUnavailable):
+		s.recordFailure(err)
+	case !errors.Is(err, snapshot.ErrForbidden):
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.failing, s.cooldownUntil = false, time.Time{}
+	}
+}
+
+// startCooldown makes other stores be asked first for a while, although this one works.
+func (s *trackedBackend) startCooldown() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.cooldownUntil = time.Now().Add(failureCooldown)
+}
+
+func (s *trackedBackend) recordFailure(err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Now()
+	first := s.fault.First
+	if !s.failing {
+		first = now
+	}
+	s.failing, s.cooldownUntil = true, now.Add(failureCooldown)
+	s.fault = BackendFault{Backend: s.String(), First: first, Last: now, Err: err}
+}
+
+// MarkCorrupt implements snapshot.Replica.
+func (s *trackedBackend) MarkCorrupt(name string, err error) {
+	s.corrupt.Store(name, true)
+	s.recordFailure(err)
+}
+
+// backendCall is one call of the store. Its context ends when there is no progress for the time patience.
+type backendCall struct {
+	backend   *trackedBackend
+	ctx       context.Context
+	cancel    context.CancelFunc
+	parent    context.Context
+	idleTimer *time.Timer
+}
+
+func (s *trackedBackend) beginCall(parent context.Context) *backendCall {
+	c := &backendCall{backend: s, parent: parent}
+	c.ctx, c.cancel = context.WithCancel(parent)
+	c.idleTimer = time.AfterFunc(idleTimeout, c.cancel)
+	return c
+}
+
+// wait runs act until it returns or the context ends. It does not wait for a store that ignores the
+// end of its context.
+func (c *backendCall) wait(act func() error) error {
+	if err := c.parent.Err(); err != nil {
+		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, err)
+	}
+	if c.backend.hasTooManyStuckCalls() {
+		return c.finish(errTooSlow)
+	}
+	var err error
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		err = act()
+	}()
+	select {
+	case <-done:
+		c.idleTimer.Stop()
+		return c.finish(err)
+	case <-c.ctx.Done():
+		c.backend.trackStuckCall(done)
+		return c.finish(c.ctx.Err())
+	}
+}
+
+// hasTooManyStuckCalls reports whether the store holds so many calls that it gets no more.
+func (s *trackedBackend) hasTooManyStuckCalls() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.stuckCalls >= maxStuckCalls
+}
+
+// trackStuckCall counts a call as stuck until it is done.
+func (s *trackedBackend) trackStuckCall(done <-chan struct{}) {
+	count := func(n int) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.stuckCalls += n
+	}
+	count(1)
+	go func() {
+		<-done
+		count(-1)
+	}()
+}
+
+// finish returns the error of a call with the name of the store, and remembers it.
+func (c *backendCall) finish(err error) error {
+	switch {
+	case c.parent.Err() != nil && err != nil: // says nothing about the store
+		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, c.parent.Err())
+	case c.ctx.Err() != nil && err != nil:
+		err = fmt.Errorf("%w: no answer within %s", snapshot.ErrUnavailable, idleTimeout)
+	}
+	c.backend.recordResult(err)
+	if err != nil {
+		return fmt.Errorf("%s: %w", c.backend, err)
+	}
+	return nil
+}
+
+// Create implements snapshot.Bucket.
+func (s *trackedBackend) Create(ctx context.Context, name string, size int64, of io.ReadSeeker) error {
+	shared := &sharedBody{source: of}
+	defer shared.close()
+	return s.create(ctx, name, size, shared)
+}
+
+func (s *trackedBackend) create(ctx context.Context, name string, size int64, of *sharedBody) error {
+	c := s.beginCall(ctx)
+	defer c.cancel()
+	err := c.wait(func() error {
+		return s.Bucket.Create(c.ctx, s.path(name), size, io.NewSectionReader(progressReader{of, c}, 0, size))
+	})
+	switch {
+	case err == nil:
+		s.corrupt.Delete(name)
+	case errors.Is(err, snapshot.ErrForbidden):
+		s.recordFailure(err)
+	}
+	return err
+}
+
+// sharedBody is read by several stores at once, until it is closed. So no store reads it after the call of
+// Create for which it was given.
+type sharedBody struct {
+	mu     sync.Mutex // guards of; held while it is read
+	source io.ReadSeeker
+}
+
+func (b *sharedBody) ReadAt(p []byte, at int64) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.source == nil {
+		return 0, errTooSlow
+	}
+	if _, err := b.source.Seek(at, io.SeekStart); err != nil {
+		return 0, err
+	}
+	n, err := io.ReadFull(b.source, p)
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		err = io.EOF
+	}
+	return n, err
+}
+
+func (b *sharedBody) close() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.source = nil
+}
+
+// progressReader is a body whose readers make progress in a call.
+type progressReader struct {
+	*sharedBody
+	c *backendCall
+}
+
+func (w progressReader) ReadAt(p []byte, at int64) (int, error) {
+	if w.c.ctx.Err() == nil {
+		w.c.idleTimer.Reset(idleTimeout)
+	}
+	return w.sharedBody.ReadAt(p, at)
+}
+
+// Open implements snapshot.Bucket.
+func (s *trackedBackend) Open(ctx context.Context, name string) (io.ReadCloser, snapshot.Object, error) {
+	type opened struct {
+		io.ReadCloser
+		snapshot.Object
+	}
+	c := s.beginCall(ctx)
+	result := make(chan opened, 1)
+	err := c.wait(func() error {
+		r, o, err := s.Bucket.Open(c.ctx, s.path(name))
+		result <- opened{r, o}
+		return err
+	})
+	if err != nil {
+		c.cancel()
+		return nil, snapshot.Object{}, err
+	}
+	o := <-result
+	o.Name = name
+	return &idleTimeoutReader{o.ReadCloser, c}, o.Object, nil
+}
+
+// idleTimeoutReader reads an object. Each Read is given up after the time patience, if the store respects its
+// context.
+type idleTimeoutReader struct {
+	io.ReadCloser
+	c *backendCall
+}
+
+func (r *idleTimeoutReader) Read(p []byte) (int, error) {
+	r.c.idleTimer.Reset(idleTimeout)
+	n, err := r.ReadCloser.Read(p)
+	r.c.idleTimer.Stop()
+	if err != nil && !errors.Is(err, io.EOF) {
+		err = r.c.finish(err)
+	}
+	return n, err
+}
+
+func (r *idleTimeoutReader) Close() error {
+	r.c.cancel()
+	return r.ReadCloser.Close()
+}
+
+// Delete implements snapshot.Bucket.
+func (s *trackedBackend) Delete(ctx context.Context, name string) error {
+	c := s.beginCall(ctx)
+	defer c.cancel()
+	return c.wait(func() error { return s.Bucket.Delete(c.ctx, s.path(name)) })
+}
+
+// checkExclusiveCreate is snapshot.ExclusiveCreator for the store.
+func (s *trackedBackend) checkExclusiveCreate(ctx context.Context, prefix string) error {
+	c := s.beginCall(ctx)
+	defer c.cancel()
+	return c.wait(func() error {
+		e, ok := s.Bucket.(snapshot.ExclusiveCreator)
+		if !ok {
+			return snapshot.ErrNoConditionalPut
+		}
+		return e.CheckExclusiveCreate(c.ctx, strings.Trim(s.Prefix+prefix, "/"))
+	})
+}
+
+// List implements snapshot.Bucket.
+func (s *trackedBackend) List(ctx context.Context, prefix, after string) iter.Seq2[snapshot.Object, error] {
+	return mergeLists(ctx, []*trackedBackend{s}, 1, prefix, after)
+}
+
+// list is List without a time limit.
+func (s *trackedBackend) list(ctx context.Context, prefix, after string) iter.Seq2[snapshot.Object, error] {
+	return func(yield func(snapshot.Object, error) bool) {
+		if after != "" {
+			after = s.path(after)
+		}
+		for o, err := range s.Bucket.List(ctx, s.path(prefix), after) {
+			o.Name = strings.TrimPrefix(o.Name, s.path(""))
+			if _, altered := s.corrupt.Load(o.Name); altered && err == nil {
+				continue
+			}
+			if !yield(o, err) {
+				return
+			}
+		}
+	}
+}

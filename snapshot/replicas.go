@@ -1,0 +1,78 @@
+package snapshot
+
+import (
+	"context"
+	"errors"
+	"io"
+)
+
+// ReplicatedBucket is a Bucket that keeps each object in several stores. Only an Archive can tell whether a
+// copy has the right bytes. So an Archive reads from the stores one after the other, until one copy
+// is authentic.
+type ReplicatedBucket interface {
+	Bucket
+	// Replicas returns the stores, in the order in which to read from them.
+	Replicas() []Replica
+}
+
+// Replica is one of several stores.
+type Replica interface {
+	Bucket
+	// MarkCorrupt reports that an object in this store is not authentic, and a copy elsewhere is. The
+	// store's List leaves it out from now on, until Create has stored it again.
+	MarkCorrupt(name string, err error)
+}
+
+// replicas returns the stores of the archive.
+func (a *Archive) replicas() (list []Bucket) {
+	several, ok := a.bucket.(ReplicatedBucket)
+	if !ok {
+		return []Bucket{a.bucket}
+	}
+	for _, c := range several.Replicas() {
+		list = append(list, c)
+	}
+	return list
+}
+
+// isCorrupt reports whether err means that an object has other bytes than it should.
+func isCorrupt(err error) bool {
+	return errors.Is(err, ErrCorrupt) || errors.Is(err, ErrFormat) || errors.Is(err, ErrHeaderMismatch)
+}
+
+// tryEachReplica calls read with the stores that may have a copy of an item, until it succeeds. read
+// also reports whether another copy could help. The error is that of the copy that says most: a
+// store that did not answer may have a good one.
+func (a *Archive) tryEachReplica(ctx context.Context, item ObjectInfo, read func(from Bucket) (again bool, err error)) error {
+	var failed error
+	altered := map[Replica]error{}
+	for _, from := range a.replicas() {
+		again, err := read(from)
+		if err == nil {
+			for c, err := range altered {
+				c.MarkCorrupt(a.prefix+item.Name, err)
+			}
+		}
+		if err == nil || !again || ctx.Err() != nil {
+			return err
+		}
+		if c, ok := from.(Replica); ok && isCorrupt(err) {
+			altered[c] = err
+		}
+		if failed == nil || errors.Is(failed, ErrNotFound) || errors.Is(err, ErrUnavailable) {
+			failed = err
+		}
+	}
+	return failed
+}
+
+// staticBucket is a Bucket whose objects can be opened, and all have the same content.
+type staticBucket struct {
+	Bucket
+	data io.ReaderAt
+	size int64
+}
+
+func (c staticBucket) Open(_ context.Context, name string) (io.ReadCloser, Object, error) {
+	return io.NopCloser(io.NewSectionReader(c.data, 0, c.size)), Object{Name: name, Size: c.size}, nil
+}

@@ -1,0 +1,88 @@
+package snapshot
+
+import (
+	"context"
+	"fmt"
+	"math"
+)
+
+// Findings are the objects of an archive that are not what the cluster stored. Readers pass over
+// them.
+type Findings struct {
+	// Forged objects have names that no peer of the cluster gave them.
+	Forged []ObjectInfo
+	// Ahead are objects of a later state than the cluster has ever committed. A peer with the keys,
+	// or a copy of one, stored them.
+	Ahead []ObjectInfo
+	// Altered objects had another content than the cluster stored. It stored them again under
+	// another name.
+	Altered []ObjectInfo
+}
+
+// IsNonEmpty reports whether there is a finding.
+func (f Findings) IsNonEmpty() bool { return len(f.Forged)+len(f.Ahead)+len(f.Altered) > 0 }
+
+// String describes the findings, with one example of each kind.
+func (f Findings) String() (text string) {
+	for _, part := range []struct {
+		list []ObjectInfo
+		what string
+	}{{f.Forged, "with a name that this cluster did not give"}, {f.Ahead, "of a state that this cluster never had"}, {f.Altered, "with changed content"}} {
+		if len(part.list) == 0 {
+			continue
+		}
+		if text != "" {
+			text += "; "
+		}
+		text += fmt.Sprintf("%d %s, such as %s", len(part.list), part.what, part.list[0].Name)
+	}
+	return text
+}
+
+// AnyIndex, as the committed index of VerifyNames, means that the cluster cannot be asked.
+const AnyIndex = math.MaxUint64
+
+// VerifyNames divides the objects of a cluster into those that its peers stored and the others. Every
+// reader with keys calls it before it believes an index in a name. list is sorted by name. committed
+// is an index that the given incarnation had reached when the list was made, or a later one.
+//
+// Claims are always among ours, because nothing protects their names. Error: that of the Cipher.
+func VerifyNames(list []ObjectInfo, c Cipher, incarnation, committed uint64) (ours []ObjectInfo, f Findings, err error) {
+	for _, i := range list {
+		named, err := i.hasValidTag(c)
+		switch {
+		case err != nil:
+			return nil, f, err
+		case !named:
+			f.Forged = append(f.Forged, i)
+			continue
+		case i.Incarnation == incarnation && i.Last > committed && i.Kind != KindAudit:
+			f.Ahead = append(f.Ahead, i)
+			continue
+		}
+		// Objects of one content follow one another, the last attempt being the good one.
+		if n := len(ours) - 1; i.Attempt > 0 && n >= 0 && ours[n].nameWithoutTag() == i.nameWithoutTag() {
+			f.Altered = append(f.Altered, ours[n])
+			ours = ours[:n]
+		}
+		ours = append(ours, i)
+	}
+	return ours, f, nil
+}
+
+// maxSegmentSpan is more than the number of entries in nearly every segment.
+const maxSegmentSpan = 1 << 14
+
+// listSince lists the newer objects of an incarnation: those that a plan from the snapshot of the
+// given index needs, and everything later. It saves listing all of a long log.
+func (a *Archive) listSince(ctx context.Context, cluster [16]byte, incarnation, index uint64) (list []ObjectInfo, err error) {
+	for _, kind := range []Kind{KindKeyring, KindSegment, KindSnapshot} { // in the order of their names
+		place := prefixOf(cluster, incarnation) + string(kind) + "/"
+		part, err := a.list(ctx, place, fmt.Sprintf("%s%020d", place, index-min(index, maxSegmentSpan)))
+		if err != nil {
+			return nil, err
+		}
+		list = append(list, part...)
+	}
+	return list, nil
+}
