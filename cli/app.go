@@ -159,8 +159,8 @@ func withRoleHint(err error, role string) error {
 		return err
 	}
 	one, _, _ := strings.Cut(role, ",")
-	return hintedError{&secret.Error{Code: secret.CodeDenied, Message: "this takes the role " + role + ", which no policy gives", Cause: err},
-		"be that role (SPIFFE_ENDPOINT_SOCKET); for a cluster of 'spikectl dev up': eval \"$(spikectl dev env --role " + one + ")\""}
+	return hintedError{&secret.Error{Code: secret.CodeDenied, Message: "this operation requires the role " + role + ", which no policy can grant", Cause: err},
+		"use an identity with that role (SPIFFE_ENDPOINT_SOCKET); for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env --role " + one + ")\""}
 }
 
 func hintFor(err error) string {
@@ -170,21 +170,21 @@ func hintFor(err error) string {
 	}
 	switch secret.CodeOf(err) {
 	case secret.CodeSealed:
-		return "see 'spikectl status'; a sealed peer gets its keys from the Keepers by itself, from 'spikectl operator restore FILE --identity KEY', or, if an operator sealed it, after 'spikectl operator unseal'"
+		return "see 'spikectl status'; a sealed peer unseals automatically from the Keepers, with 'spikectl operator restore FILE --identity KEY', or, if an operator sealed it, after 'spikectl operator unseal'"
 	case secret.CodeUnavailable:
 		switch remote := (*secret.Error)(nil); {
 		case errors.As(err, &remote) && remote.Reason == client.ReasonNoSuchHost:
 			return "check --address and SPIKE_NEXUS_API_URLS: this name does not resolve here"
 		case errors.As(err, &remote) && remote.Reason == types.ReasonDraining:
-			return "name other peers, too (--address, SPIKE_NEXUS_API_URLS), or end it: 'spikectl cluster drain ID --undo'"
+			return "list more peers (--address, SPIKE_NEXUS_API_URLS), or undo the drain: 'spikectl cluster drain ID --undo'"
 		case errors.Is(err, http.ErrSchemeMismatch) || errors.As(err, new(tls.RecordHeaderError)):
-			return "what answers at that address does not speak TLS: check --address, it takes the API address of a peer"
+			return "the server at that address does not speak TLS: check that --address is the API address of a peer"
 		case isUntrustedPeerError(err):
-			return "this is another cluster, or another trust domain: check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
+			return "the server belongs to another cluster or trust domain: check --address, --trust-root and which identity you use (SPIFFE_ENDPOINT_SOCKET)"
 		}
-		return "see 'spikectl status', which asks any one peer; to elect a leader, a majority of the peers must be up"
+		return "see 'spikectl status', which works without a leader; to elect a leader, a majority of the peers must be up"
 	case secret.CodeCompacted:
-		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that answer"
+		return "start over: list or read what you need with --format json, then watch --after the \"index\" of that response"
 	case secret.CodeDenied:
 		return "check which identity you use (SPIFFE_ENDPOINT_SOCKET) and the policies ('spikectl policy list')"
 	}
@@ -195,7 +195,7 @@ func hintFor(err error) string {
 	case errors.Is(err, cluster.ErrDirInUse):
 		return "stop the peer first"
 	case errors.Is(err, identity.ErrUnavailable):
-		return "for a cluster of 'spikectl dev up': eval \"$(spikectl dev env)\""
+		return "for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env)\""
 	}
 	return ""
 }
@@ -213,12 +213,12 @@ func newApp(in io.Reader, out, errOut io.Writer) *cli.App {
 		ExitErrHandler:       func(*cli.Context, error) {},
 		OnUsageError:         func(_ *cli.Context, err error, _ bool) error { return usageErrorf("%w; see spikectl --help", err) },
 		Flags: []cli.Flag{
-			&cli.StringSliceFlag{Name: "address", Aliases: []string{"a"}, EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"}, Usage: "API `ADDRESS` of a peer, https://host:port; several are tried in turn"},
-			&cli.StringFlag{Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`: decides who you are"},
-			&cli.StringFlag{Name: "spiffe-id", EnvVars: []string{"SPIKE_SPIFFE_ID"}, Usage: "SPIFFE `ID` to use, if the agent gives you several"},
+			&cli.StringSliceFlag{Name: "address", Aliases: []string{"a"}, EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"}, Usage: "API `ADDRESS` of a peer, https://host:port; several are tried in order"},
+			&cli.StringFlag{Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`, which provides your identity"},
+			&cli.StringFlag{Name: "spiffe-id", EnvVars: []string{"SPIKE_SPIFFE_ID"}, Usage: "SPIFFE `ID` to use if the SPIFFE agent provides several"},
 			&cli.StringFlag{Name: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT_NEXUS", "SPIKE_TRUST_ROOT"}, Value: "spike.ist", Usage: "trust `DOMAINS` of Nexus peers and gateways"},
-			&cli.StringFlag{Name: "format", Aliases: []string{"f"}, EnvVars: []string{"SPIKE_FORMAT"}, Value: "table", Usage: "`FORMAT` of data: table, json or yaml"},
-			&cli.DurationFlag{Name: "timeout", Value: 30 * time.Second, Usage: "`DURATION` that one command may take"},
+			&cli.StringFlag{Name: "format", Aliases: []string{"f"}, EnvVars: []string{"SPIKE_FORMAT"}, Value: "table", Usage: "output `FORMAT`: table, json or yaml"},
+			&cli.DurationFlag{Name: "timeout", Value: 30 * time.Second, Usage: "timeout for the command, as a `DURATION`"},
 		},
 		Commands: []*cli.Command{
 			secretCommand(), policyCommand(), quotaCommand(), whoamiCommand(), canICommand(), runCommand(), cipherCommand(), objectCommand(), statusCommand(), doctorCommand(), clusterCommand(), bootstrapCommand(), keyCommand(), snapshotCommand(), keeperCommand(), operatorCommand(), auditCommand(), spireCommand(), devCommand(), completionCommand(), versionCommand(),
@@ -271,7 +271,7 @@ func unknownCommandError(commands []*cli.Command, name, group string) error {
 			similar, best = fmt.Sprintf(" did you mean %q?", c.Name), likeness
 		}
 	}
-	return usageErrorf("there is no command %q;%s see %s --help", name, similar, group)
+	return usageErrorf("unknown command %q;%s see %s --help", name, similar, group)
 }
 
 func onUsageError(c *cli.Context, err error, _ bool) error {
@@ -292,14 +292,14 @@ func connect(c *cli.Context) (*client.Client, context.Context, func(), error) {
 // startSlowResponseNotice prints a note if no peer answers soon. The caller must call heard when one has
 // answered.
 func startSlowResponseNotice(c *cli.Context) (heard func()) {
-	return startSlowResponseNoticeUntil(c, fmt.Sprintf(" until %s are over (--timeout)", c.Duration("timeout")))
+	return startSlowResponseNoticeUntil(c, fmt.Sprintf(" for up to %s (--timeout)", c.Duration("timeout")))
 }
 
 func startSlowResponseNoticeUntil(c *cli.Context, until string) (heard func()) {
 	printed := make(chan struct{})
 	note := time.AfterFunc(slowResponseDelay, func() {
 		defer close(printed)
-		fmt.Fprintf(c.App.ErrWriter, "no answer yet; asking the peers again%s\n", until)
+		fmt.Fprintf(c.App.ErrWriter, "no response from the peers yet; retrying%s\n", until)
 	})
 	return sync.OnceFunc(func() {
 		if !note.Stop() {
@@ -311,7 +311,7 @@ func startSlowResponseNoticeUntil(c *cli.Context, until string) (heard func()) {
 // connectWithTimeout is connect without the note about missing answers.
 func connectWithTimeout(c *cli.Context) (*client.Client, context.Context, func(), error) {
 	if c.Duration("timeout") <= 0 {
-		return nil, nil, nil, usageErrorf("--timeout %s is not a time to wait", c.Duration("timeout"))
+		return nil, nil, nil, usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}
 	ctx, cancel := context.WithDeadline(c.Context, time.Now().Add(c.Duration("timeout")))
 	cl, _, done, err := connectWithoutTimeout(c)
@@ -333,7 +333,7 @@ func connectWithoutTimeout(c *cli.Context) (cl *client.Client, ctx context.Conte
 		addresses = splitCommaList([]string{os.Getenv("SPIKE_NEXUS_API_URL")})
 	}
 	if len(addresses) == 0 {
-		return nil, nil, nil, usageErrorf("no peer is named: set SPIKE_NEXUS_API_URLS or --address; for a cluster of 'spikectl dev up': eval \"$(spikectl dev env)\"")
+		return nil, nil, nil, usageErrorf("no peer address is configured: set SPIKE_NEXUS_API_URLS or --address; for a cluster started by 'spikectl dev up': eval \"$(spikectl dev env)\"")
 	}
 	source, err := openIdentity(c)
 	if err != nil {
@@ -406,7 +406,7 @@ func checkSocket(address string) error {
 	}
 	conn, err := net.DialTimeout("unix", path, time.Second)
 	if err != nil {
-		return fmt.Errorf("%w: no agent serves the socket %s; set SPIFFE_ENDPOINT_SOCKET or --socket", identity.ErrUnavailable, path)
+		return fmt.Errorf("%w: no SPIFFE agent is listening on the socket %s; set SPIFFE_ENDPOINT_SOCKET or --socket", identity.ErrUnavailable, path)
 	}
 	return conn.Close()
 }
@@ -454,9 +454,9 @@ func checkArgCount(c *cli.Context, least, most int) error {
 	words := strings.TrimSpace(c.Command.HelpName + " " + c.Command.ArgsUsage)
 	switch {
 	case n < least:
-		return usageErrorf("too few arguments; write %s", words)
+		return usageErrorf("too few arguments; usage: %s", words)
 	case most >= 0 && n > most:
-		return usageErrorf("too many arguments; write %s", words)
+		return usageErrorf("too many arguments; usage: %s", words)
 	}
 	return nil
 }
@@ -495,10 +495,10 @@ func confirmAction(c *cli.Context, question string) error {
 			case answer == "yes":
 				return nil
 			case n > 0:
-				return usageErrorf("nothing was done")
+				return usageErrorf("canceled; nothing was changed")
 			}
 			fmt.Fprintln(c.App.ErrWriter) // for example, the end of /dev/null
 		}
 	}
-	return usageErrorf("%s: add --yes to do it", question)
+	return usageErrorf("%s: add --yes to confirm", question)
 }

@@ -15,26 +15,26 @@ import (
 
 func auditCommand() *cli.Command {
 	return &cli.Command{Name: "audit", Usage: "work with audit logs", Subcommands: []*cli.Command{
-		{Name: "verify", Usage: "check the chain of a peer's audit log, in its directory, in an archive, or both", ArgsUsage: "[DIRECTORY]",
-			Description: "Exit status 2 says that something is wrong with the log. Records that were written after\nthe anchored point (the last second, or 1,024 records) could be rewritten unseen.\n" +
-				"With --archive all that the archive has is checked, of each peer; with DIRECTORY, too, that the log there has what was archived of it, and goes on from there.",
+		{Name: "verify", Usage: "verify the hash chain of a peer's audit log, in its directory, in an archive, or both", ArgsUsage: "[DIRECTORY]",
+			Description: "Exit status 2 means that verification failed. Records that were written after\nthe anchored point (the last second, or 1,024 records) could be rewritten without detection.\n" +
+				"--archive verifies the archived logs of all peers. With DIRECTORY, it also checks that the local log matches and continues the archived one.",
 			Flags: append([]cli.Flag{
-				&cli.StringFlag{Name: "peer", Usage: "`NAME` of the peer whose log this must be"},
+				&cli.StringFlag{Name: "peer", Usage: "`NAME` of the peer that the audit log must belong to"},
 				&cli.StringFlag{Name: "anchor", Usage: "`COUNT:HEAD` that the log must contain, from 'spikectl status --format json'"},
-				&cli.BoolFlag{Name: "cluster", Usage: "ask the cluster for the anchor"},
+				&cli.BoolFlag{Name: "cluster", Usage: "fetch the audit anchor (the expected end of the log) from the cluster"},
 				&cli.StringFlag{Name: "archive", Usage: "`URL` of an archive, as for the snapshot commands"},
 				&cli.StringFlag{Name: "cluster-id", Usage: "`ID` of the cluster, when the archive holds several"},
 			}, shareFlags()...),
 			Action: verifyAudit},
-		{Name: "search", Usage: "find who asked for a secret, or what an identity did, in the logs of all peers (role auditor or superuser)",
-			Description: "The archive is searched for what the peers lack. Superusers see the names of secrets, and so do\n" +
+		{Name: "search", Usage: "search the audit logs of all peers by secret path or caller identity (role auditor or superuser)",
+			Description: "Records that the peers no longer have are read from the archive. Superusers see the names of secrets, and so do\n" +
 				"auditors with the right list on spike/system/secret. With --format json each record is one line.\n" +
-				"Exit status 2 says that a part of the period could not be searched.",
+				"Exit status 2 means that a part of the period could not be searched.",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "path", Usage: "`PATH` of a secret, or of a folder above secrets"},
 				&cli.StringFlag{Name: "identity", Usage: "`SPIFFE-ID` of the caller"},
-				&cli.StringFlag{Name: "since", Usage: "`TIME`, 2006-01-02T15:04:05Z, or how long ago, 24h or 7d"},
-				&cli.StringFlag{Name: "until", Usage: "`TIME`, written likewise (default: now)"},
+				&cli.StringFlag{Name: "since", Usage: "start `TIME`, such as 2006-01-02T15:04:05Z, or an age, such as 24h or 7d"},
+				&cli.StringFlag{Name: "until", Usage: "end `TIME`, in the same format as --since (default: now)"},
 			},
 			Action: withConnection(connectWithoutTimeout, searchAudit)},
 	}}
@@ -76,7 +76,7 @@ func verifyAuditLog(c *cli.Context, verify func(*audit.Anchor) (audit.Report, er
 		}
 	}
 	if want := c.String("peer"); want != "" && want != report.Peer {
-		report.Findings = append(report.Findings, audit.Finding{Kind: audit.FindingForeign, Detail: fmt.Sprintf("this is the log of the peer %q, not of %q", report.Peer, want)})
+		report.Findings = append(report.Findings, audit.Finding{Kind: audit.FindingForeign, Detail: fmt.Sprintf("the audit log belongs to peer %q, not to %q", report.Peer, want)})
 	}
 	report.Findings = append([]audit.Finding{}, report.Findings...) // a list in JSON, even if it is empty
 	return report, anchor, nil
@@ -107,10 +107,10 @@ func printFindings(w io.Writer, list []audit.Finding) {
 // printDenialCounts prints what a report says about refusals that have no record each.
 func printDenialCounts(w io.Writer, report audit.Report) {
 	if report.SeriesDenials > 0 {
-		fmt.Fprintf(w, "%d refused requests were counted in series, without a record each\n", report.SeriesDenials)
+		fmt.Fprintf(w, "%d repeated denials were counted instead of being recorded individually\n", report.SeriesDenials)
 	}
 	if report.OpenSeries > 0 {
-		fmt.Fprintf(w, "%s of refused requests without a count: still open, or the peer crashed\n", pluralizeAs(report.OpenSeries, "series", "series"))
+		fmt.Fprintf(w, "%s of repeated denials without a final count: still open, or the peer crashed\n", pluralizeAs(report.OpenSeries, "series", "series"))
 	}
 }
 
@@ -118,9 +118,9 @@ func printChainVerdict(w io.Writer, report audit.Report, anchor *audit.Anchor) {
 	switch {
 	case len(report.Findings) > 0:
 	case report.Anchored:
-		fmt.Fprintf(w, "the chain is whole and contains the anchored point, record %d\n", anchor.Count)
+		fmt.Fprintf(w, "the hash chain is intact and contains the anchored point, record %d\n", anchor.Count)
 	default:
-		fmt.Fprintln(w, "the chain is whole; without an anchor a cut tail cannot be seen (--cluster)")
+		fmt.Fprintln(w, "the hash chain is intact; truncation cannot be detected without an anchor (use --cluster)")
 	}
 }
 
@@ -146,7 +146,7 @@ func verifyAuditArchive(c *cli.Context) error {
 	}
 	dir, peer := c.Args().First(), c.String("peer")
 	if dir == "" && (c.String("anchor") != "" || c.Bool("cluster")) {
-		return usageErrorf("--anchor and --cluster are about a log in a DIRECTORY: of an archive, the anchors are in it")
+		return usageErrorf("--anchor and --cluster require a DIRECTORY; an archive contains its own anchors")
 	}
 	if dir != "" && peer == "" {
 		local, err := audit.Verify(dir, nil)
@@ -188,7 +188,7 @@ func verifyAuditArchive(c *cli.Context) error {
 		if peer != "" {
 			what = fmt.Sprintf("no audit log of the peer %q", peer)
 		}
-		return markRemote(hintedError{fmt.Errorf("the archive holds %s", what), "a file of the log goes there within a minute (audit-archive-every), while its peer is unsealed: 'spikectl status'"})
+		return markRemote(hintedError{fmt.Errorf("the archive holds %s", what), "an unsealed peer archives its audit files within a minute (audit-archive-every); see 'spikectl status'"})
 	}
 	if dir != "" {
 		row := &document.Peers[0]
@@ -220,7 +220,7 @@ func verifyAuditArchive(c *cli.Context) error {
 func (d auditArchiveReport) print(w io.Writer) {
 	for _, p := range d.Peers {
 		if r := p.Archived; r == nil {
-			fmt.Fprintf(w, "peer %s: nothing of its log is in the archive\n", p.Peer)
+			fmt.Fprintf(w, "peer %s: no audit records in the archive\n", p.Peer)
 		} else {
 			fmt.Fprintf(w, "peer %s: %d records to number %d in %s of incarnation %s, %s to %s\n", p.Peer, r.Records, r.Count, pluralize(r.Files, "object"), joinNumbers(p.Incarnations), formatTime(r.From), formatTime(r.To))
 			printDenialCounts(w, *r)
@@ -229,15 +229,15 @@ func (d auditArchiveReport) print(w io.Writer) {
 			switch {
 			case len(r.Findings) > 0:
 			case r.Anchored:
-				fmt.Fprintf(w, "  the archived chain is whole and contains the anchored point, record %s\n", seen)
+				fmt.Fprintf(w, "  the archived hash chain is intact and contains the anchored point, record %s\n", seen)
 			case seen != "":
-				fmt.Fprintf(w, "  the archived chain is whole; the anchored point, record %s, is not in it: the newest records are in the peer's own log\n", seen)
+				fmt.Fprintf(w, "  the archived hash chain is intact, but ends before the anchored point, record %s; the newest records are in the peer's local log\n", seen)
 			default:
-				fmt.Fprintln(w, "  the archived chain is whole; without an anchor it cannot be seen whether its newest objects are there")
+				fmt.Fprintln(w, "  the archived hash chain is intact; missing newest objects cannot be detected without an anchor")
 			}
 		}
 		if r := p.Local; r != nil {
-			fmt.Fprintf(w, "  its own log: %d records to number %d in %s, %s to %s\n", r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
+			fmt.Fprintf(w, "  local log: %d records to number %d in %s, %s to %s\n", r.Records, r.Count, pluralize(r.Files, "file"), formatTime(r.From), formatTime(r.To))
 			printDenialCounts(w, *r)
 			printFindings(w, r.Findings)
 			fmt.Fprint(w, "  ")
@@ -245,7 +245,7 @@ func (d auditArchiveReport) print(w io.Writer) {
 		}
 	}
 	if d.State != "" {
-		fmt.Fprintf(w, "the anchors could not be read from the archive's newest state: %s\n", d.State)
+		fmt.Fprintf(w, "failed to read the audit anchors from the archive's newest state: %s\n", d.State)
 	}
 }
 
@@ -275,10 +275,10 @@ func anchorFromFlags(c *cli.Context, peer string) (*audit.Anchor, error) {
 			}
 		}
 		if text == "" {
-			return nil, usageErrorf("the cluster has no anchor for the peer %q", peer)
+			return nil, usageErrorf("the cluster has no audit anchor for the peer %q", peer)
 		}
 		if status.Stale {
-			fmt.Fprintf(c.App.ErrWriter, "the anchor may be old: no majority of the peers answers %s; ask again later, or give the newest one that you know with --anchor\n", status.RespondingPeer)
+			fmt.Fprintf(c.App.ErrWriter, "the audit anchor may be stale: %s cannot reach a majority of the peers; retry later, or pass the newest known anchor with --anchor\n", status.RespondingPeer)
 		}
 	}
 	if text == "" {

@@ -25,11 +25,11 @@ func searchAudit(c *cli.Context, dial dialer) error {
 	var err error
 	switch {
 	case q.Path == "" && q.Identity == "":
-		return usageErrorf("name --path, --identity, or both")
+		return usageErrorf("specify --path, --identity, or both")
 	case strings.HasSuffix(q.Path, "*"):
-		return usageErrorf("--path takes no pattern: name a folder, such as tenants/acme/, to find all secrets below it")
+		return usageErrorf("--path does not accept patterns: specify a folder, such as tenants/acme/, to find all secrets below it")
 	case c.String("since") == "":
-		return usageErrorf("--since is missing; a search of whole logs may take long")
+		return usageErrorf("--since is required, because searching entire audit logs can be slow")
 	}
 	if q.Since, err = parseTimeOrAge("since", c.String("since"), now); err != nil {
 		return err
@@ -62,7 +62,7 @@ func searchAudit(c *cli.Context, dial dialer) error {
 		}
 	}
 	if hidden {
-		fmt.Fprintln(c.App.ErrWriter, "names of secrets are not shown: that takes an unsealed peer, "+
+		fmt.Fprintln(c.App.ErrWriter, "names of secrets are not shown: this requires an unsealed peer, "+
 			"and the role superuser or the right list on spike/system/secret")
 	}
 	for _, g := range gaps {
@@ -115,7 +115,7 @@ func printAuditRecord(c *cli.Context, r types.AuditRecord) error {
 	}
 	switch r.Phase {
 	case audit.PhaseSeriesStart:
-		parts = append(parts, "and further such requests, which are only counted: of any path")
+		parts = append(parts, "further denials of this kind, for any path, are only counted")
 	case audit.PhaseSeriesEnd:
 		parts = append(parts, fmt.Sprintf("%d requests, since the record of request %s", r.Count, r.Request))
 	}
@@ -137,14 +137,14 @@ func quoteIfUnprintable(text string) string {
 
 // auditGapMessages has the text for each reason of a gap.
 var auditGapMessages = map[string]string{
-	types.GapUnreachable: "it does not answer; search again when it does",
-	types.GapRemoved:     "it is no member any more, and these records are only in its data directory",
-	types.GapMoved:       "its directory and the archive lack these files; put them back, and search again",
-	types.GapLost:        "its log was cut or lost, and the archive lacks what it recorded last",
-	types.GapDamaged:     "it is damaged; 'spikectl audit verify DIRECTORY' says where",
-	types.GapArchive:     "the archive could not be read; search again, at a peer that is unsealed",
-	types.GapUnconfirmed: "it has not compared its log with the cluster's anchor yet; search again when it serves",
-	types.GapRestored:    "the cluster was restored, and of earlier logs only the archived files were searched",
+	types.GapUnreachable: "the peer is not responding; search again when it is back",
+	types.GapRemoved:     "the peer is no longer a member, and these records exist only in its data directory",
+	types.GapMoved:       "the audit files are in neither the peer's directory nor the archive; put them back and search again",
+	types.GapLost:        "the peer's audit log was truncated or lost, and its last records are not in the archive",
+	types.GapDamaged:     "the audit log is damaged; 'spikectl audit verify DIRECTORY' shows where",
+	types.GapArchive:     "failed to read the archive; search again on an unsealed peer",
+	types.GapUnconfirmed: "the peer has not yet checked its audit log against the cluster's anchor; search again when it is ready",
+	types.GapRestored:    "the cluster was restored, so only the archived files of earlier audit logs were searched",
 	types.GapName:        "the name in this record could not be decrypted; search again",
 }
 

@@ -25,10 +25,10 @@ const (
 func cipherCommand() *cli.Command {
 	file := &cli.StringFlag{Name: "file", Usage: "read `FILE` instead of standard input"}
 	out := &cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "write `FILE` (mode 0600) instead of standard output"}
-	stream := &cli.BoolFlag{Name: "stream", Usage: "any length, piece by piece: bytes in, bytes out"}
-	return &cli.Command{Name: "cipher", Usage: "encrypt and decrypt without storing", Subcommands: []*cli.Command{
+	stream := &cli.BoolFlag{Name: "stream", Usage: "process input of any length as a stream of raw bytes"}
+	return &cli.Command{Name: "cipher", Usage: "encrypt and decrypt data without storing it", Subcommands: []*cli.Command{
 		{Name: "encrypt", Usage: "encrypt under the cluster's cipher key: up to 64 KiB, or any length with --stream", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(encrypt, (*client.Client).EncryptStream)},
-		{Name: "decrypt", Usage: "decrypt what encrypt gave", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream)},
+		{Name: "decrypt", Usage: "decrypt the output of 'cipher encrypt'", Flags: []cli.Flag{file, out, stream}, Action: bufferedOrStreamAction(decrypt, (*client.Client).DecryptStream)},
 	}}
 }
 
@@ -69,10 +69,10 @@ func decrypt(c *cli.Context, dial dialer) error {
 		framed = decoded
 	}
 	if len(framed) > 0 && framed[0] == streamVersion {
-		return usageErrorf("the input is a stream: add --stream")
+		return usageErrorf("the input was encrypted as a stream: add --stream")
 	}
 	if len(framed) < 1+cipherNonceSize || framed[0] != cipherVersion {
-		return usageErrorf("the input is not what 'spikectl cipher encrypt' gives")
+		return usageErrorf("the input is not a ciphertext from 'spikectl cipher encrypt'")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -95,7 +95,7 @@ func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {
 		return nil, err
 	}
 	if c.IsSet("out") && c.String("format") != "table" {
-		return nil, usageErrorf("--out writes the bytes alone: leave out --format (SPIKE_FORMAT)")
+		return nil, usageErrorf("--out writes raw bytes: omit --format (SPIKE_FORMAT)")
 	}
 	in := c.App.Reader
 	if c.IsSet("file") {
@@ -108,7 +108,7 @@ func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {
 	}
 	b, err := io.ReadAll(io.LimitReader(in, limit+1))
 	if err == nil && int64(len(b)) > limit {
-		err = usageErrorf("the input is larger than what is encrypted in one piece, 64 KiB: add --stream")
+		err = usageErrorf("the input exceeds the 64 KiB limit for a single request: add --stream")
 	}
 	return b, err
 }

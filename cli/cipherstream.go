@@ -35,7 +35,7 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 		return err
 	}
 	if c.String("format") != "table" {
-		return usageErrorf("a stream is bytes: leave out --format (SPIKE_FORMAT)")
+		return usageErrorf("--stream writes raw bytes: omit --format (SPIKE_FORMAT)")
 	}
 	in, size := c.App.Reader, int64(-1)
 	if c.IsSet("file") {
@@ -76,9 +76,9 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 	_, err = io.Copy(output, answer)
 	switch {
 	case input.err != nil:
-		return markLocal(fmt.Errorf("reading the input: %w; what was written is not all", input.err))
+		return markLocal(fmt.Errorf("reading the input: %w; the output is incomplete", input.err))
 	case output.err != nil:
-		return markLocal(fmt.Errorf("writing: %w", output.err))
+		return markLocal(fmt.Errorf("writing the output: %w", output.err))
 	}
 	return err
 }

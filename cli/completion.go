@@ -30,14 +30,14 @@ func Completion(shell string) (string, error) {
 	case "zsh":
 		return completionZsh, nil
 	}
-	return "", usageErrorf("there is a completion for bash and zsh, not for %q", shell)
+	return "", usageErrorf("completion is available for bash and zsh, not for %q", shell)
 }
 
 // Manual returns the manual page of spikectl, in the format of man.
 func Manual() (string, error) { return newApp(nil, io.Discard, io.Discard).ToManWithSection(1) }
 
 func completionCommand() *cli.Command {
-	return &cli.Command{Name: "completion", Usage: "print a script that completes commands and names: source <(spikectl completion bash)", ArgsUsage: "bash|zsh",
+	return &cli.Command{Name: "completion", Usage: "print a shell completion script: source <(spikectl completion bash)", ArgsUsage: "bash|zsh",
 		Action: func(c *cli.Context) error {
 			if err := checkArgCount(c, 1, 1); err != nil {
 				return err

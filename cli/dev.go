@@ -27,18 +27,18 @@ func devCommand() *cli.Command {
 		return &cli.Command{Name: op, Usage: usage, ArgsUsage: "NAME...|all", Flags: []cli.Flag{dir}, Action: devProcessAction(op)}
 	}
 	return &cli.Command{Name: "dev", Usage: "run a whole cluster on this machine, for development", Subcommands: []*cli.Command{
-		{Name: "up", Usage: "start a cluster: new, or as it was stopped", Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devUp},
-		{Name: "down", Usage: "stop the cluster; its data stays", Flags: []cli.Flag{dir}, Action: devDown},
+		{Name: "up", Usage: "start a new development cluster, or restart a stopped one", Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devUp},
+		{Name: "down", Usage: "stop the development cluster and keep its data", Flags: []cli.Flag{dir}, Action: devDown},
 		{Name: "status", Usage: "show the processes and the cluster", Flags: []cli.Flag{dir}, Action: devStatus},
-		{Name: "env", Usage: "print what a shell needs to use the cluster: eval \"$(spikectl dev env)\"",
-			Flags:  []cli.Flag{dir, &cli.StringFlag{Name: "role", Value: "superuser", Usage: "`ROLE` to be: " + strings.Join(devRoles, ", ")}},
+		{Name: "env", Usage: "print the environment variables for using the cluster: eval \"$(spikectl dev env)\"",
+			Flags:  []cli.Flag{dir, &cli.StringFlag{Name: "role", Value: "superuser", Usage: "`ROLE` to act as: " + strings.Join(devRoles, ", ")}},
 			Action: devEnv},
-		{Name: "identity", Usage: "identities of applications", Subcommands: []*cli.Command{
+		{Name: "identity", Usage: "manage the SPIFFE identities of test applications", Subcommands: []*cli.Command{
 			{Name: "add", Usage: "give an application an identity and print its SPIFFE_ENDPOINT_SOCKET", ArgsUsage: "workload/NAME|ROLE", Action: devAddIdentity,
-				Flags: []cli.Flag{dir, &cli.StringFlag{Name: "write", Usage: "write its certificate, key and trust bundle as PEM files into `DIRECTORY`; they end with the hour"}}},
+				Flags: []cli.Flag{dir, &cli.StringFlag{Name: "write", Usage: "write its certificate, key and trust bundle as PEM files into `DIRECTORY`; they expire within an hour"}}},
 		}},
-		{Name: "start", Usage: "start processes that ended, and wait until peers serve", ArgsUsage: "NAME...|all", Action: devProcessAction("start"),
-			Flags: []cli.Flag{dir, &cli.DurationFlag{Name: "wait", Value: 30 * time.Second, Usage: "`DURATION` to wait at most; 0: not at all"}}},
+		{Name: "start", Usage: "start stopped processes, and wait until the peers are ready", ArgsUsage: "NAME...|all", Action: devProcessAction("start"),
+			Flags: []cli.Flag{dir, &cli.DurationFlag{Name: "wait", Value: 30 * time.Second, Usage: "maximum `DURATION` to wait; 0 does not wait"}}},
 		process("stop", "stop processes gracefully"),
 		process("kill", "kill processes at once (SIGKILL)"),
 		{Name: "supervise", Hidden: true, Flags: append([]cli.Flag{dir}, devUpFlags()...), Action: devSupervise},
@@ -82,7 +82,7 @@ func devDown(c *cli.Context) error {
 	if err := remote.Stop(ctx); err != nil {
 		return err
 	}
-	fmt.Fprintf(c.App.ErrWriter, "everything is stopped; the data stays in %s\n", c.String("dir"))
+	fmt.Fprintf(c.App.ErrWriter, "all processes are stopped; the data is kept in %s\n", c.String("dir"))
 	return nil
 }
 
@@ -140,7 +140,7 @@ func formatProcessExit(how string) string {
 func devEnv(c *cli.Context) error {
 	path, ok := rolePath(c.String("role"))
 	if !ok {
-		return usageErrorf("there is no role %q: choose one of %s; 'spikectl dev identity add' makes identities for applications", c.String("role"), strings.Join(devRoles, ", "))
+		return usageErrorf("unknown role %q: choose one of %s; 'spikectl dev identity add' creates identities for applications", c.String("role"), strings.Join(devRoles, ", "))
 	}
 	remote, err := devDial(c, 0, 0)
 	if err != nil {
@@ -252,7 +252,7 @@ func identityPath(s string) (string, error) {
 	path, whole := strings.CutPrefix(s, "spiffe://"+localcluster.TrustDomain)
 	path = "/" + strings.TrimPrefix(path, "/")
 	if strings.Contains(path, "//") || !whole && strings.Count(path, "/") < 2 {
-		return "", usageErrorf("an identity is written workload/NAME, or is a role: %s", strings.Join(devRoles, ", "))
+		return "", usageErrorf("the identity must be workload/NAME or one of these roles: %s", strings.Join(devRoles, ", "))
 	}
 	return path, nil
 }
@@ -281,7 +281,7 @@ func devProcessAction(op string) cli.ActionFunc {
 			serves := ""
 			if op == "start" && !strings.HasPrefix(p.Name, "keeper-") && c.Duration("wait") > 0 {
 				if serves = " and serves"; remote.AwaitProcess(ctx, p) != nil {
-					serves = "; it does not serve yet: see 'spikectl dev status'"
+					serves = ", but is not ready yet: see 'spikectl dev status'"
 				}
 			}
 			err := printResult(c, p, func(io.Writer) {

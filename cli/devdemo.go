@@ -16,7 +16,7 @@ import (
 
 func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 	if o.Peers != 0 && o.Peers < 3 {
-		return usageErrorf("the tour kills the leader and goes on: that takes at least 3 peers")
+		return usageErrorf("the demo requires at least 3 peers, because it kills the leader")
 	}
 	if !c.IsSet("base-port") {
 		o.BasePort, o.TemporaryPorts = devcluster.FreePorts, true // allows another cluster to run at the same time
@@ -59,7 +59,7 @@ func devDemo(c *cli.Context, o devcluster.Options) (err error) {
 		if c.Context.Err() != nil {
 			return usageErrorf("interrupted; everything is stopped")
 		}
-		return fmt.Errorf("the tour failed: %w\n  everything is stopped; data and logs are in %s", err, o.Dir)
+		return fmt.Errorf("the demo failed: %w\n  everything is stopped; data and logs are in %s", err, o.Dir)
 	}
 	return printResult(c, map[string]any{"steps": steps}, func(io.Writer) {})
 }

@@ -27,11 +27,11 @@ func devUpFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.IntFlag{Name: "peers", Value: 3, Usage: "`NUMBER` of Nexus peers"},
 		&cli.IntFlag{Name: "keepers", Value: 3, Usage: "`NUMBER` of Keepers"},
-		&cli.IntFlag{Name: "base-port", Value: devcluster.DefaultBasePort, Usage: "first `PORT`; nexus-I has its API at it + 10·(I-1), keeper-I the next, then the peer link and the metrics; 0 finds free ones"},
+		&cli.IntFlag{Name: "base-port", Value: devcluster.DefaultBasePort, Usage: "first `PORT`; nexus-I serves its API at PORT + 10·(I-1), followed by the ports of keeper-I, Raft and metrics; 0 picks free ports"},
 		&cli.BoolFlag{Name: "objects", Usage: "also start the S3 gateway and five small stores"},
-		&cli.BoolFlag{Name: "detach", Usage: "return when the cluster serves, and leave it running"},
+		&cli.BoolFlag{Name: "detach", Usage: "return when the cluster is ready, and leave it running in the background"},
 		&cli.BoolFlag{Name: "demo", Usage: "a guided tour: kill the leader, kill every peer, and see it all come back"},
-		&cli.DurationFlag{Name: "wait", Value: 90 * time.Second, Usage: "`DURATION` that the cluster may take until it serves"},
+		&cli.DurationFlag{Name: "wait", Value: 90 * time.Second, Usage: "maximum `DURATION` to wait until the cluster is ready"},
 	}
 }
 
@@ -51,7 +51,7 @@ func devOptions(c *cli.Context, say func(string, ...any)) (o devcluster.Options,
 	}{{"peers", &o.Peers}, {"keepers", &o.Keepers}} {
 		if c.IsSet(n.flag) {
 			if *n.to = c.Int(n.flag); *n.to < 1 {
-				return o, usageErrorf("--%s is at least 1", n.flag)
+				return o, usageErrorf("--%s must be at least 1", n.flag)
 			}
 		}
 	}
@@ -75,9 +75,9 @@ func devUp(c *cli.Context) error {
 	}
 	switch {
 	case c.Bool("demo") && c.Bool("detach"):
-		return usageErrorf("--demo stops its cluster at the end: it does not go with --detach")
+		return usageErrorf("--demo cannot be combined with --detach, because the demo stops its cluster at the end")
 	case c.Bool("demo") && o.WithGateway:
-		return usageErrorf("the tour is about secrets: --demo does not go with --objects")
+		return usageErrorf("--demo cannot be combined with --objects")
 	case c.Bool("demo"):
 		return devDemo(c, o)
 	case c.Bool("detach"):
@@ -103,9 +103,9 @@ func devUp(c *cli.Context) error {
 	} else {
 		err = nil // interrupted by the user
 	}
-	say("\nstopping the peers, then the Keepers … (Ctrl-C again: at once)")
+	say("\nstopping the peers, then the Keepers … (press Ctrl-C again to force)")
 	err = errors.Join(err, s.Close(notifyOnNextInterrupt()))
-	say("everything is stopped; the data stays in %s", o.Dir)
+	say("all processes are stopped; the data is kept in %s", o.Dir)
 	return err
 }
 
@@ -201,7 +201,7 @@ func relaySupervisorOutput(words io.Reader, say func(string, ...any), started fu
 		first()
 		say("%s", strings.TrimPrefix(line, supervisorProgressPrefix))
 	}
-	return errors.New("the supervisor ended before the cluster served; see logs/supervisor.log in the directory")
+	return errors.New("the supervisor exited before the cluster was ready; see logs/supervisor.log in the cluster directory")
 }
 
 // devSupervise is the supervisor of "dev up --detach". It writes its log into the directory.
@@ -210,7 +210,7 @@ func devSupervise(c *cli.Context) error {
 	starter := os.NewFile(3, "starter")
 	// Without a starter, the runtime may have opened a file as this descriptor.
 	if info, err := starter.Stat(); err != nil || info.Mode()&os.ModeNamedPipe == 0 {
-		return usageErrorf("'spikectl dev up --detach' runs this")
+		return usageErrorf("this command is internal; run 'spikectl dev up --detach' instead")
 	}
 	syscall.CloseOnExec(3)
 	var mu sync.Mutex
@@ -256,7 +256,7 @@ func devSupervise(c *cli.Context) error {
 	mu.Lock()
 	rising = false
 	mu.Unlock()
-	say("the cluster serves")
+	say("the cluster is ready")
 	mu.Lock()
 	fmt.Fprintln(starter, supervisorReadyLine)
 	starter.Close()

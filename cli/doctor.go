@@ -12,7 +12,7 @@ import (
 )
 
 func doctorCommand() *cli.Command {
-	return &cli.Command{Name: "doctor", Usage: "check whether this machine and its settings suit a peer", ArgsUsage: "[-- SETTINGS OF nexus…]",
+	return &cli.Command{Name: "doctor", Usage: "check whether this machine and its configuration are suitable for running a peer", ArgsUsage: "[-- SETTINGS OF nexus…]",
 		Description: "Run it where the peer runs or will run, as the same user, with the same environment and the arguments of\n" +
 			"nexus after --. It checks the clock, the disk, memory, the identity, ports, other peers, Keepers and the\n" +
 			"archive, and says what to do. Exit status 2: the peer would not run, or not safely.",
@@ -27,7 +27,7 @@ func runDoctor(c *cli.Context) error {
 	cfg, err := node.ParseArguments(c.Context, c.Args().Slice())
 	parserMu.Unlock()
 	if err != nil {
-		return usageErrorf("the settings of nexus: %w", err)
+		return usageErrorf("invalid nexus settings: %w", err)
 	}
 	found := node.Diagnose(c.Context, cfg)
 	if err := printResult(c, found, func(w io.Writer) { printDoctorFindings(w, found) }); err != nil {

@@ -56,7 +56,7 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 		}
 		if hasValue && takesOneValue(flag) {
 			if earlier, given := values[flag]; given && earlier != value {
-				return nil, usageErrorf("--%s takes one value, and was given several: give it once", flag.Names()[0])
+				return nil, usageErrorf("--%s accepts only one value, but was given several", flag.Names()[0])
 			}
 			values[flag] = value
 		}

@@ -94,7 +94,7 @@ func fillPlaceholders(dir, hint string) (args []string) {
 // also name a command without arguments.
 func TestHintsAreCommands(t *testing.T) {
 	t.Parallel()
-	always := []string{"there is no command", "flag provided but not defined"}
+	always := []string{"unknown command", "flag provided but not defined"}
 	check := func(hint, place string, wrong ...string) {
 		if strings.HasPrefix(hint, "dev ") || strings.HasSuffix(hint, " --help") { // these would really run
 			return
@@ -109,7 +109,7 @@ func TestHintsAreCommands(t *testing.T) {
 		}
 	}
 	for hint, places := range collectHints(t) {
-		check(hint, places[0], "too few arguments", "too many arguments", "flag needs an argument", "say to whom", "NAME:")
+		check(hint, places[0], "too few arguments", "too many arguments", "flag needs an argument", "choose how to encrypt", "NAME:")
 	}
 	for _, name := range markdownFiles(t) {
 		text, err := os.ReadFile(name)
@@ -324,7 +324,7 @@ func TestConcurrentCommandLinesParseSafely(t *testing.T) {
 		runs.Go(func() {
 			var out bytes.Buffer
 			status := cli.Main(t.Context(), []string{"doctor", "--", "--no-such-flag"}, strings.NewReader(""), &out, &out)
-			if status != cli.ExitLocal || !strings.Contains(out.String(), "the settings of nexus") {
+			if status != cli.ExitLocal || !strings.Contains(out.String(), "invalid nexus settings") {
 				t.Errorf("status %d: %s", status, &out)
 			}
 		})

@@ -13,13 +13,13 @@ import (
 )
 
 func keeperCommand() *cli.Command {
-	return &cli.Command{Name: "keeper", Usage: "the Keepers, and whether they hold their shares", Subcommands: []*cli.Command{
-		{Name: "list", Usage: "show the Keepers: share, health, since when they run, and who asked them lately",
+	return &cli.Command{Name: "keeper", Usage: "inspect the Keepers and verify their key shares", Subcommands: []*cli.Command{
+		{Name: "list", Usage: "list the Keepers with their share, health, start time and recent callers",
 			Description: "Roles superuser, admin and operator. No share is moved: unsealed peers have the Keepers prove that\nthey hold theirs, sealed ones can only repeat what they say (held).",
 			Action:      withClient(listKeepers)},
-		{Name: "verify", Usage: "have every Keeper prove its share now",
-			Description: "Exit status 0: all are good. 2: some are not, and what is wrong with each stands on standard error.\nBetween two restarts of a rolling upgrade of Keepers: spikectl keeper verify --wait 60s",
-			Flags:       []cli.Flag{waitFlag("all are good")},
+		{Name: "verify", Usage: "verify now that every Keeper holds a valid share",
+			Description: "Exit status 0: all are good. 2: some are not; their problems are printed to standard error.\nBetween two restarts of a rolling upgrade of Keepers: spikectl keeper verify --wait 60s",
+			Flags:       []cli.Flag{waitFlag("all Keepers are healthy")},
 			Action:      withConnection(connectForWaitFlag, verifyKeepers)},
 	}}
 }
@@ -40,9 +40,9 @@ func listKeepers(c *cli.Context, dial dialer) error {
 }
 
 func printKeepers(w io.Writer, a types.KeepersResponse) {
-	fmt.Fprintf(w, "Share set %s: %d of %d shares open the cluster; %s\n", shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperMargin(a))
+	fmt.Fprintf(w, "Share set %s: %d of %d shares unseal the cluster; %s\n", shortID(a.ShareSet), a.Threshold, a.Shares, formatKeeperMargin(a))
 	if a.PendingSet != "" {
-		fmt.Fprintf(w, "Pending   %s: begun, not committed\n", shortID(a.PendingSet))
+		fmt.Fprintf(w, "Pending   %s: rekey started, not committed\n", shortID(a.PendingSet))
 	}
 	rows := [][]string{{"KEEPER", "SHARE", "SET", "STATE", "LAST CONTACT", "STARTED", "VERSION"}}
 	for _, k := range a.Keepers {
@@ -79,7 +79,7 @@ func printKeepers(w io.Writer, a types.KeepersResponse) {
 	}
 	for _, k := range a.Keepers {
 		if k.UnreachableReason != "" {
-			fmt.Fprintf(w, "\n%s says nothing of itself: %s\n", k.Name, k.UnreachableReason)
+			fmt.Fprintf(w, "\n%s did not report its status: %s\n", k.Name, k.UnreachableReason)
 		}
 	}
 }
@@ -146,11 +146,11 @@ func formatKeeperMargin(a types.KeepersResponse) string {
 	}
 	switch more := a.Verified - a.Threshold; {
 	case held > 0: // the asked peer is sealed, and cannot check shares
-		return fmt.Sprintf("%d say that they hold theirs, the threshold is %d", held, a.Threshold)
+		return fmt.Sprintf("%d report holding a share (unverified), the threshold is %d", held, a.Threshold)
 	case more > 0:
 		return fmt.Sprintf("%d above the threshold of %d", more, a.Threshold)
 	case more == 0:
-		return fmt.Sprintf("just the threshold of %d", a.Threshold)
+		return fmt.Sprintf("exactly the threshold of %d", a.Threshold)
 	default:
 		return fmt.Sprintf("%d below the threshold of %d", -more, a.Threshold)
 	}
@@ -164,7 +164,7 @@ func formatKeeperHealth(keepers []types.KeeperStatus) string {
 	}
 	text := fmt.Sprintf("%d of %d good", by["good"], len(keepers))
 	if by["held"] > 0 {
-		text += fmt.Sprintf(", %d say that they hold their share (the asked peer is sealed)", by["held"])
+		text += fmt.Sprintf(", %d report holding a share (unverified: the queried peer is sealed)", by["held"])
 	}
 	return text
 }

@@ -10,17 +10,17 @@ import (
 )
 
 func keyCommand() *cli.Command {
-	return &cli.Command{Name: "key", Usage: "the keys under which records are encrypted", Subcommands: []*cli.Command{
-		{Name: "status", Usage: "list the keys, what is under them, and how far re-encryption has come",
+	return &cli.Command{Name: "key", Usage: "manage the encryption keys", Subcommands: []*cli.Command{
+		{Name: "status", Usage: "list the encryption keys, their record counts, and the progress of re-encryption",
 			Description: "Keys are shown by id alone. A retired data key goes to the archive once no record is under it.",
 			Action:      withClient(keyStatus)},
-		{Name: "rotate", Usage: "use new keys from now on, and re-encrypt in the background (role superuser)",
+		{Name: "rotate", Usage: "rotate the encryption keys, and re-encrypt records in the background (role superuser)",
 			Description: "All peers use the new keys at once. What was encrypted before stays readable; records are\nre-encrypted by the leader, and 'spikectl key status' shows how many are left.",
 			Flags:       []cli.Flag{&cli.StringSliceFlag{Name: "purpose", DefaultText: "all of these", Usage: "`PURPOSE` to rotate: archive, audit-path, cipher or data; may be repeated"}},
 			Action:      withClient(rotateKeys)},
 		rekeyCommand(),
-		{Name: "prune", Usage: "drop archived keys that no archive needs any more (role superuser)",
-			Description: "Archives, backups and disks from before that time do not open afterwards. Do it when you keep none of them.",
+		{Name: "prune", Usage: "delete retired keys that no backup needs anymore (role superuser)",
+			Description: "Archives, backups and disks from before that time can no longer be decrypted. Prune only when you keep none of them.",
 			Flags:       []cli.Flag{&cli.StringFlag{Name: "archives-before", Required: true, Usage: "`TIME` before which no archive is kept, as 2026-01-31T15:04:05Z"}, yesFlag()},
 			Action:      withClient(pruneKeys)},
 	}}
@@ -50,7 +50,7 @@ func pruneKeys(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return usageErrorf("--archives-before: %q is not a time like 2026-01-31T15:04:05Z", c.String("archives-before"))
 	}
-	if err := confirmIrreversible(c, fmt.Sprintf("Drop the keys that archives from before %s need?", before.UTC().Format(time.RFC3339))); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Delete the keys that are needed to read archives from before %s?", before.UTC().Format(time.RFC3339))); err != nil {
 		return err
 	}
 	cl, ctx, err := dial()
@@ -95,7 +95,7 @@ func keyStatus(c *cli.Context, dial dialer) error {
 			fmt.Fprintln(w, "after the rekey: keys made under the previous root key are rotated once every peer uses the new one")
 		}
 		if keys.Pending != nil {
-			fmt.Fprintf(w, "pending: %s\n  a rekey is under way, or was interrupted: nothing is rotated until it is run again, or cancelled: 'spikectl key rekey --cancel'\n", describeShareSet(keys.Pending))
+			fmt.Fprintf(w, "pending: %s\n  a rekey is in progress or was interrupted; no keys are rotated until it is run again or canceled: 'spikectl key rekey --cancel'\n", describeShareSet(keys.Pending))
 		}
 		if keys.Stale > 0 {
 			fmt.Fprintf(w, "\nre-encrypting: %d of %s left\n", keys.Stale, pluralize(keys.Records, "record"))

@@ -16,32 +16,32 @@ import (
 func memberCommands() []*cli.Command {
 	return []*cli.Command{
 		{Name: "members", Usage: "list the members", Action: withClient(listMembers)},
-		{Name: "join", Usage: "let a peer join as a learner, which has no vote", ArgsUsage: "ID ADDRESS",
+		{Name: "join", Usage: "add a peer to the cluster as a learner (non-voter)", ArgsUsage: "ID ADDRESS",
 			Description: "ADDRESS is the host:port of its peer link. Start the peer with --join and some of the present\npeers, before this or after; it comes up by itself. Then 'spikectl cluster promote ID' gives it a vote.\nA voter that lost its data must be removed first.",
-			Action: memberAction(2, 2, "joins as a learner once it runs with --join; then 'spikectl cluster promote ID' gives it a vote", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+			Action: memberAction(2, 2, "joins as a learner once it runs with --join; then 'spikectl cluster promote ID' makes it a voter", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.AddMember(ctx, c.Args().Get(0), c.Args().Get(1))
 			}, "", func(c *cli.Context) error { return checkPeerAddress(c.Args().Get(1)) })},
-		{Name: "promote", Usage: "give a learner that has caught up a vote", ArgsUsage: "ID",
-			Action: memberAction(1, 1, "has a vote", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+		{Name: "promote", Usage: "promote a learner that has caught up to a voter", ArgsUsage: "ID",
+			Action: memberAction(1, 1, "is now a voter", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.PromoteMember(ctx, c.Args().First())
-			}, ""), Flags: []cli.Flag{waitFlag("it has caught up")}},
-		{Name: "demote", Usage: "make a voter a learner", ArgsUsage: "ID", Flags: []cli.Flag{yesFlag()},
-			Action: memberAction(1, 1, "has no vote any more", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+			}, ""), Flags: []cli.Flag{waitFlag("the learner has caught up")}},
+		{Name: "demote", Usage: "demote a voter to a learner", ArgsUsage: "ID", Flags: []cli.Flag{yesFlag()},
+			Action: memberAction(1, 1, "is now a learner", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.DemoteMember(ctx, c.Args().First())
-			}, "Take the vote of %s? 'spikectl cluster promote ID' gives it back")},
-		{Name: "remove", Usage: "take a member out of the cluster", ArgsUsage: "ID", Flags: []cli.Flag{forceFlag(), yesFlag()},
-			Action: memberAction(1, 1, "is no member any more; stop it; to take it in again, first move raft/ out of its data directory, and leave audit/ there", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
+			}, "Demote %s to a learner? 'spikectl cluster promote ID' reverses this")},
+		{Name: "remove", Usage: "remove a member from the cluster", ArgsUsage: "ID", Flags: []cli.Flag{forceFlag(), yesFlag()},
+			Action: memberAction(1, 1, "is no longer a member; stop it. To add it again, first move raft/ out of its data directory, and leave audit/ there", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				if c.Bool("force") {
 					return cl.ForceRemoveMember(ctx, c.Args().First())
 				}
 				return cl.RemoveMember(ctx, c.Args().First())
 			}, "Remove %s from the cluster? This cannot be undone")},
 		replaceCommand(),
-		{Name: "drain", Usage: "prepare a peer for maintenance: its clients and leadership go to others", ArgsUsage: "ID",
-			Description: "It replicates on, and votes if it has a vote. Its readiness fails at once, and after its --drain-grace it refuses work\nwith 503, so that balancers and clients go elsewhere. --undo ends it, and so does a restart of the peer.",
-			Flags:       []cli.Flag{&cli.BoolFlag{Name: "undo", Usage: "let it serve and lead again"}},
+		{Name: "drain", Usage: "prepare a peer for maintenance by moving its clients and leadership to other peers", ArgsUsage: "ID",
+			Description: "The peer keeps replicating and voting. Its readiness fails at once, and after its --drain-grace it refuses work\nwith 503, so that balancers and clients go elsewhere. --undo ends it, and so does a restart of the peer.",
+			Flags:       []cli.Flag{&cli.BoolFlag{Name: "undo", Usage: "let the peer serve requests and become leader again"}},
 			Action:      drainMember},
-		{Name: "transfer", Usage: "have a voter lead, or any other", ArgsUsage: "[ID]",
+		{Name: "transfer", Usage: "transfer leadership to the given voter, or to any other voter", ArgsUsage: "[ID]",
 			Action: memberAction(0, 1, "leads", func(ctx context.Context, cl *client.Client, c *cli.Context) error {
 				return cl.TransferLeadership(ctx, c.Args().First())
 			}, "")},
@@ -49,11 +49,11 @@ func memberCommands() []*cli.Command {
 }
 
 func yesFlag() cli.Flag {
-	return &cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}
+	return &cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}
 }
 
 func drainMember(c *cli.Context) error {
-	done, change := "is drained: others lead and serve in its place", (*client.Client).DrainMember
+	done, change := "is drained: other peers handle its requests and leadership", (*client.Client).DrainMember
 	if c.Bool("undo") {
 		done, change = "serves again", (*client.Client).UndrainMember
 	}
@@ -66,7 +66,7 @@ func drainMember(c *cli.Context) error {
 func checkPeerAddress(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	if n, bad := strconv.ParseUint(port, 10, 16); err != nil || host == "" || bad != nil || n == 0 {
-		return usageErrorf("%q is not the address of a peer link, host:port", address)
+		return usageErrorf("%q is not a valid peer address; expected host:port", address)
 	}
 	return nil
 }

@@ -18,5 +18,5 @@ func makeTmpfsDir() (string, error) {
 			return made, nil
 		}
 	}
-	return "", errors.New("no file system in memory can be written here (XDG_RUNTIME_DIR, /dev/shm): leave out --files, or mount one")
+	return "", errors.New("no writable in-memory file system was found (XDG_RUNTIME_DIR, /dev/shm): omit --files, or mount one")
 }

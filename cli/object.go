@@ -23,7 +23,7 @@ func objectCommand() *cli.Command {
 
 func gatewayFlag() cli.Flag {
 	return &cli.StringSliceFlag{Name: "gateway", EnvVars: []string{"SPIKE_GATEWAY_URLS"},
-		Usage: "`ADDRESS` of a gateway's control port, https://host:port; several are tried in turn"}
+		Usage: "`ADDRESS` of a gateway's control port, https://host:port; several are tried in order"}
 }
 
 func printObjectCredentials(c *cli.Context) error {
@@ -46,16 +46,16 @@ func withGatewayClient(c *cli.Context, do func(context.Context, *objects.Client)
 		return err
 	}
 	if c.Duration("timeout") <= 0 {
-		return usageErrorf("--timeout %s is not a time to wait", c.Duration("timeout"))
+		return usageErrorf("--timeout %s must be a positive duration", c.Duration("timeout"))
 	}
 	addresses := splitCommaList(c.StringSlice("gateway"))
 	if len(addresses) == 0 {
-		return usageErrorf("no gateway is named: set SPIKE_GATEWAY_URLS or --gateway; " +
+		return usageErrorf("no gateway address is configured: set SPIKE_GATEWAY_URLS or --gateway; " +
 			`after 'spikectl dev up --objects': eval "$(spikectl dev env)"`)
 	}
 	for _, address := range addresses {
 		if _, err := client.ParseAddress(address); err != nil {
-			return usageErrorf("--gateway %q is not written https://host:port", address)
+			return usageErrorf("--gateway %q is not in the form https://host:port", address)
 		}
 	}
 	source, err := openIdentity(c)

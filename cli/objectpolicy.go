@@ -25,14 +25,14 @@ func objectPolicyCommand() *cli.Command {
 			Flags: []cli.Flag{bucket,
 				&cli.StringSliceFlag{Name: "to", Usage: "`PRINCIPAL` that gets the rights: " + forms},
 				&cli.StringFlag{Name: "prefix", Usage: "only keys that begin with `PREFIX`, such as reports/"}}},
-		{Name: "explain", Usage: "tell which statement decides a request", ArgsUsage: "FILE", Action: explainObjectPolicy,
+		{Name: "explain", Usage: "show which policy statement allows or denies a request", ArgsUsage: "FILE", Action: explainObjectPolicy,
 			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "as", Usage: "`PRINCIPAL` that asks: " + forms},
+				&cli.StringFlag{Name: "as", Usage: "`PRINCIPAL` that makes the request: " + forms},
 				&cli.StringFlag{Name: "tenant", Usage: "`TENANT` of that access key or SPIFFE id"},
 				&cli.StringFlag{Name: "action", Usage: "`ACTION`, such as s3:GetObject"},
 				&cli.StringFlag{Name: "resource", Usage: "`BUCKET/KEY`, or a bucket"},
 				&cli.GenericFlag{Name: "value", Value: conditionValues{}, Usage: "`KEY=VALUE` for conditions; may be repeated"}}},
-		{Name: "check", Usage: "tell whether a policy is valid, and which parts other S3 services do not support",
+		{Name: "check", Usage: "check whether a policy is valid, and show which parts other S3 services do not support",
 			ArgsUsage: "FILE", Flags: []cli.Flag{bucket}, Action: checkObjectPolicy},
 	}}
 }
@@ -45,7 +45,7 @@ func (v conditionValues) String() string { return "" }
 func (v conditionValues) Set(pair string) error {
 	key, value, ok := strings.Cut(pair, "=")
 	if !ok {
-		return usageErrorf("write KEY=VALUE")
+		return usageErrorf("expected KEY=VALUE")
 	}
 	key = strings.ToLower(key)
 	v[key] = append(v[key], value)
@@ -122,7 +122,7 @@ func explainObjectPolicy(c *cli.Context) error {
 			fmt.Fprintf(w, "%s: statement %s\n", d.Effect, d.Statement)
 		}
 		for _, key := range absent {
-			fmt.Fprintf(w, "Note: %s counted as absent; --value sets it\n", key)
+			fmt.Fprintf(w, "Note: %s was treated as absent; set this condition key with --value\n", key)
 		}
 	})
 }

@@ -17,26 +17,26 @@ import (
 )
 
 func objectStoreCommand() *cli.Command {
-	return &cli.Command{Name: "store", Usage: "manage the stores that hold the copies", Subcommands: []*cli.Command{
+	return &cli.Command{Name: "store", Usage: "manage the S3 backends (stores) that hold the copies of objects", Subcommands: []*cli.Command{
 		{Name: "add", Usage: "probe a store and use it, or replace its credentials", ArgsUsage: "NAME", Action: addBackend,
 			Flags: []cli.Flag{gatewayFlag(),
 				&cli.StringFlag{Name: "endpoint", Usage: "`URL` of the store, https://host[:port]"},
 				&cli.StringFlag{Name: "bucket", Usage: "existing `BUCKET`; without it, the gateway creates one"},
 				&cli.StringFlag{Name: "access", Usage: "access key `ID` at the store"},
 				&cli.StringFlag{Name: "secret-file", Usage: "`FILE` with the secret key; - is standard input"},
-				&cli.StringFlag{Name: "authorities", Usage: "PEM `FILE` with the store's authorities; without it, the system's"},
+				&cli.StringFlag{Name: "authorities", Usage: "PEM `FILE` with the store's CA certificates (default: the system's)"},
 				&cli.StringFlag{Name: "signing-region", Usage: "`REGION` in signatures, if not us-east-1"},
 				&cli.StringFlag{Name: "provider", Usage: "`NAME` of the company that runs the store"},
-				&cli.StringFlag{Name: "region", Usage: "`NAME` of the region in which the store lies"},
-				&cli.StringFlag{Name: "country", Usage: "`CODE` of its country, such as DE"}}},
+				&cli.StringFlag{Name: "region", Usage: "`NAME` of the store's region"},
+				&cli.StringFlag{Name: "country", Usage: "`CODE` of the store's country, such as DE"}}},
 		{Name: "drain", Usage: "move all copies away from a store", ArgsUsage: "NAME", Action: drainBackend,
 			Flags: []cli.Flag{gatewayFlag(),
-				&cli.BoolFlag{Name: "cancel", Usage: "end the drain, so that the store takes copies again"},
+				&cli.BoolFlag{Name: "cancel", Usage: "cancel the drain, so that the store accepts new copies again"},
 				&cli.BoolFlag{Name: "wait", Usage: "show the progress until the store is drained"}}},
 		{Name: "remove", Usage: "remove a drained store", ArgsUsage: "NAME", Action: removeBackend,
 			Flags: []cli.Flag{gatewayFlag(),
-				&cli.BoolFlag{Name: "force", Usage: "give up the copies that the store still has"},
-				&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}}},
+				&cli.BoolFlag{Name: "force", Usage: "remove the store even if it still holds copies, which are abandoned"},
+				&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}}},
 		{Name: "status", Usage: "show the stores, the repairs and the alarms", Action: showBackendStatus,
 			Flags: []cli.Flag{gatewayFlag()}},
 	}}
@@ -72,7 +72,7 @@ func addBackend(c *cli.Context) error {
 			return err
 		}
 		if !x509.NewCertPool().AppendCertsFromPEM(pem) {
-			return usageErrorf("--authorities %s holds no certificate in PEM", name)
+			return usageErrorf("--authorities %s contains no PEM certificate", name)
 		}
 		r.CACertificates = string(pem)
 	}
@@ -86,7 +86,7 @@ func drainBackend(c *cli.Context) error {
 		return err
 	}
 	if c.Bool("cancel") && c.Bool("wait") {
-		return usageErrorf("--wait does not go with --cancel")
+		return usageErrorf("--wait cannot be combined with --cancel")
 	}
 	r := objects.DrainRequest{Name: c.Args().First(), Cancel: c.Bool("cancel")}
 	return showBackends(c, func(ctx context.Context, gateway *objects.Client) (objects.Status, error) {
@@ -106,7 +106,7 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 		at := slices.IndexFunc(status.Backends, func(s objects.Backend) bool { return s.Name == name })
 		if at < 0 || status.Backends[at].State == "active" {
 			return status, secret.Errorf(secret.CodeConflict,
-				"the drain of %s was cancelled, or the store was removed; see 'spikectl object store status'", name)
+				"the drain of %s was canceled, or the store was removed; see 'spikectl object store status'", name)
 		}
 		s := status.Backends[at]
 		if s.State == "drained" {
@@ -122,7 +122,7 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 		previous = lines
 		select {
 		case <-c.Context.Done():
-			return status, usageErrorf("interrupted; the drain of %s goes on", name)
+			return status, usageErrorf("interrupted; the drain of %s continues", name)
 		case <-time.After(waitRetryInterval):
 		}
 		ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
@@ -146,7 +146,7 @@ func removeBackend(c *cli.Context) error {
 	r := objects.RemoveRequest{Name: c.Args().First(), Force: c.Bool("force")}
 	question := fmt.Sprintf("Remove the store %s?", r.Name)
 	if r.Force {
-		question += " Its copies are given up, and an object without another good copy is lost."
+		question += " Its copies are abandoned, and an object without another good copy is lost."
 	}
 	if err := confirmIrreversible(c, question); err != nil {
 		return err

@@ -28,32 +28,32 @@ import (
 )
 
 func operatorCommand() *cli.Command {
-	return &cli.Command{Name: "operator", Usage: "seal the cluster, and break-glass recovery", Subcommands: []*cli.Command{
+	return &cli.Command{Name: "operator", Usage: "seal or unseal the cluster, and perform break-glass recovery", Subcommands: []*cli.Command{
 		sealCommand(), unsealCommand(),
-		{Name: "keygen", Usage: "make a key to which recovery shares can be encrypted",
+		{Name: "keygen", Usage: "generate a key pair for encrypting recovery shares",
 			Description: "The private key goes into FILE, mode 0600; the public key, the recipient, is printed. Both have the form of age\n(https://age-encryption.org), whose tools read them. Keep FILE away from the cluster, and a copy of it.",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Required: true, Usage: "`FILE` for the private key; it must not exist"},
-				&cli.BoolFlag{Name: "x25519", Usage: "X25519 alone, for tools that do not know the post-quantum hybrid"},
+				&cli.BoolFlag{Name: "x25519", Usage: "generate a plain X25519 key, for tools that do not support the post-quantum hybrid"},
 			},
 			Action: generateRecoveryKey},
-		{Name: "recover", Usage: "write recovery shares, each encrypted to a person, one file each (role recover)",
-			Description: "With fewer recipients than shares, they get several each, in turn. Files say readably of which cluster and\nshare set they are; after a rekey they no longer open the cluster, so write new ones.",
+		{Name: "recover", Usage: "export recovery shares as files, each encrypted to one recipient (role recover)",
+			Description: "With fewer recipients than shares, shares are assigned round-robin. Each file names its cluster and share set\nin plain text. After a rekey the files no longer unseal the cluster, so export new ones.",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"}, Usage: "`DIRECTORY` for the files (default: ~/.spike/recover)"},
 				&cli.StringSliceFlag{Name: "recipient", Aliases: []string{"r"}, Usage: "public `KEY` of an operator, age1…; may be repeated"},
-				&cli.StringFlag{Name: "recipients-file", Usage: "`FILE` of public keys, one a line"},
-				&cli.BoolFlag{Name: "one-holder", Usage: "allow that one recipient, or one passphrase, gets enough shares for the root key"},
-				&cli.BoolFlag{Name: "passphrase", Usage: "encrypt to passphrases, one for each share, where there are no keys: asked for, or from --passphrase-file"},
+				&cli.StringFlag{Name: "recipients-file", Usage: "`FILE` of public keys, one per line"},
+				&cli.BoolFlag{Name: "one-holder", Usage: "allow one recipient or passphrase to hold enough shares to rebuild the root key"},
+				&cli.BoolFlag{Name: "passphrase", Usage: "encrypt each share with its own passphrase instead of a key; prompted for, or read from --passphrase-file"},
 				passphraseFileFlag("one line for each share"),
-				&cli.BoolFlag{Name: "plaintext", Usage: "do not encrypt: SPIKE's form, spike:NUMBER:HEX. Needs the setting 'wire_recovery'"},
+				&cli.BoolFlag{Name: "plaintext", Usage: "write unencrypted shares in SPIKE's format, spike:NUMBER:HEX; requires the setting 'wire_recovery'"},
 			},
 			Action: withClient(exportRecoveryShares)},
-		{Name: "restore", Usage: "give one recovery share back (role restore); repeat with others until it says restored", ArgsUsage: "[FILE]",
-			Description: "FILE is a recovery file, or holds a share in SPIKE's form; without it that is read from standard input. The share\nis decrypted here, checked by the cluster by itself, and collected in memory by the leader.",
+		{Name: "restore", Usage: "submit one recovery share (role restore); repeat with other shares until the cluster is restored", ArgsUsage: "[FILE]",
+			Description: "FILE is a recovery file, or holds a share in SPIKE's format; the default is standard input. The share\nis decrypted locally, verified individually by the cluster, and collected in memory by the leader.",
 			Flags: []cli.Flag{
 				&cli.StringSliceFlag{Name: "identity", Aliases: []string{"i"}, Usage: "`FILE` of the private key that the share is encrypted to; may be repeated"},
-				passphraseFileFlag("of a share that is encrypted to one"),
+				passphraseFileFlag("for a share that is encrypted with a passphrase"),
 			},
 			Action: withClient(restoreShare)},
 	}}
@@ -99,7 +99,7 @@ func exportRecoveryShares(c *cli.Context, dial dialer) error {
 		}
 	}
 	if ways != 1 {
-		return usageErrorf("say to whom the shares are encrypted: --recipient (see 'spikectl operator keygen --out FILE') for each of several people, else --passphrase, or --plaintext for shares that every reader of the files can use")
+		return usageErrorf("choose how to encrypt the shares: --recipient (see 'spikectl operator keygen --out FILE') for each of several people, else --passphrase, or --plaintext for shares that every reader of the files can use")
 	}
 	dir, err := recoveryDir(c)
 	if err != nil {
@@ -129,17 +129,17 @@ func exportRecoveryShares(c *cli.Context, dial dialer) error {
 			fmt.Fprintln(w, name)
 		}
 		if c.Bool("plaintext") {
-			fmt.Fprintln(c.App.ErrWriter, "WARNING: these files open the cluster. They are not encrypted: give each to another person, on a medium of its own, and remove them here.")
+			fmt.Fprintln(c.App.ErrWriter, "WARNING: these files can unseal the cluster and are not encrypted. Give each to a different person on a separate medium, then delete them here.")
 			return
 		}
-		fmt.Fprintln(c.App.ErrWriter, "give each file to its person, and keep the files apart: no person alone may have enough of them. Test them one day: docs/keys.md has the drill")
+		fmt.Fprintln(c.App.ErrWriter, "give each file to its recipient and store the files separately: no single person may hold enough to unseal. See docs/keys.md for how to test them")
 	})
 	if err != nil || set == "" {
 		return err
 	}
 	// Only now is each file complete and on disk, and can be opened by its person.
 	if err := cl.RecoveryWritten(ctx, set); err != nil {
-		return hintedError{fmt.Errorf("the files are written, and the cluster could not note it: %w", err), "keep the files; the alarm 'recovery-missing' goes on until 'spikectl operator recover --recipients-file FILE' has written others (--out) and the cluster hears of it"}
+		return hintedError{fmt.Errorf("the recovery files were written, but the cluster failed to record the export: %w", err), "keep the files; the alarm 'recovery-missing' stays active until 'spikectl operator recover --recipients-file FILE' succeeds with another directory (--out)"}
 	}
 	return nil
 }
@@ -157,7 +157,7 @@ func recoveryDir(c *cli.Context) (string, error) {
 	plain, _ := share.ListFiles(dir)
 	encrypted, _ := fs.Glob(os.DirFS(dir), "spike-ha-recovery-*.age")
 	if len(plain)+len(encrypted) > 0 {
-		return "", usageErrorf("%s holds recovery files already; move them away first", dir)
+		return "", usageErrorf("%s already contains recovery files; move them away first", dir)
 	}
 	return dir, durable.MkdirAll(dir)
 }
@@ -175,7 +175,7 @@ func recipientsFromFlags(c *cli.Context) ([]string, error) {
 			}
 		}
 		if len(list) == 0 {
-			return nil, usageErrorf("%s names no recipient", name)
+			return nil, usageErrorf("%s contains no recipients", name)
 		}
 	}
 	for i, r := range list {
@@ -244,7 +244,7 @@ func exportEncryptedShares(ctx context.Context, c *cli.Context, cl *client.Clien
 	for i, f := range files { // prepare all files before the first is written
 		file, err := recoveryfile.Parse([]byte(f.Content))
 		if err != nil {
-			return nil, "", fmt.Errorf("the cluster's answer: %w", err)
+			return nil, "", fmt.Errorf("invalid recovery file in the cluster's response: %w", err)
 		}
 		if contents[i], err = again(file, []byte(f.Content)); err != nil {
 			return nil, "", err
@@ -292,7 +292,7 @@ func restoreShare(c *cli.Context, dial dialer) error {
 				}
 			}
 		})
-		fmt.Fprintf(c.App.ErrWriter, "%s collected (%s), %d to go\n", pluralize(answer.Collected, "share"), strings.Join(given, ", "), answer.Remaining)
+		fmt.Fprintf(c.App.ErrWriter, "%s collected (%s), %d more needed\n", pluralize(answer.Collected, "share"), strings.Join(given, ", "), answer.Remaining)
 	})
 }
 
@@ -329,7 +329,7 @@ func readShare(c *cli.Context, name string) (r types.SubmitShareRequest, err err
 	file, err := recoveryfile.Parse(raw)
 	if err != nil {
 		if _, plain := share.Parse(string(raw)); plain != nil {
-			return r, fmt.Errorf("%w, nor a share in SPIKE's form", err)
+			return r, fmt.Errorf("%w, nor a share in SPIKE's format", err)
 		}
 		return r, err
 	}
@@ -340,7 +340,7 @@ func readShare(c *cli.Context, name string) (r types.SubmitShareRequest, err err
 	r = types.SubmitShareRequest{Index: file.Index, Cluster: file.Cluster.ID[:], Set: file.Set[:]}
 	r.Share, err = file.Open(identities...)
 	if errors.Is(err, recoveryfile.ErrWrongIdentity) {
-		err = fmt.Errorf("%w; it is for %s", err, file.For)
+		err = fmt.Errorf("%w; the share is encrypted to %s", err, file.For)
 	}
 	return r, err
 }
@@ -353,7 +353,7 @@ func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Ident
 		}
 		identity, err := age.NewScryptIdentity(passphrase)
 		if err != nil {
-			return nil, usageErrorf("a passphrase is needed")
+			return nil, usageErrorf("a passphrase is required to decrypt the share")
 		}
 		return []age.Identity{identity}, nil
 	}
@@ -369,7 +369,7 @@ func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Ident
 		identities, err := age.ParseIdentities(bytes.NewReader(raw))
 		clear(raw)
 		if err != nil { // the error may quote the file
-			return nil, usageErrorf("%s holds no private key of age", name)
+			return nil, usageErrorf("%s contains no age private key", name)
 		}
 		list = append(list, identities...)
 	}
@@ -378,9 +378,9 @@ func ageIdentitiesFor(c *cli.Context, file *recoveryfile.File) (list []age.Ident
 
 // shareRejectionMessages maps the reasons for a refused share to messages.
 var shareRejectionMessages = map[string]string{
-	"share_wrong":         "this is not the share of that number: it was mistyped, or belongs to another key",
-	"share_given_already": "the share of that number was given already; give another one",
-	"share_index_unknown": "the cluster has no share of that number",
+	"share_wrong":         "the recovery share is not valid for its number: it was mistyped, or belongs to another root key",
+	"share_given_already": "this recovery share was already submitted; submit a different one",
+	"share_index_unknown": "the cluster has no recovery share with that number",
 	"not_sealed":          "the cluster is not sealed; there is nothing to restore",
 }
 
@@ -396,7 +396,7 @@ func explainShareRejection(err error) error {
 		message = e.Message
 	}
 	if e.Reason != "not_sealed" && e.Reason != "operator_sealed" { // those two mean that none were collected
-		message += "; shares given before still count"
+		message += "; previously submitted shares still count"
 	}
 	return &secret.Error{Code: e.Code, Message: message, Reason: e.Reason, Cause: err}
 }

@@ -58,7 +58,7 @@ func (p *passphraseReader) next(question string, isNew bool) (string, error) {
 func (p *passphraseReader) prompt(question string, isNew bool) (string, error) {
 	in, ok := p.c.App.Reader.(*os.File)
 	if !ok || !term.IsTerminal(int(in.Fd())) {
-		return "", usageErrorf("%s: there is no terminal to ask at; use --passphrase-file", question)
+		return "", usageErrorf("%s: cannot prompt without a terminal; use --passphrase-file", question)
 	}
 	read := func(question string) (string, error) {
 		fmt.Fprintf(p.c.App.ErrWriter, "%s: ", question)
@@ -71,8 +71,8 @@ func (p *passphraseReader) prompt(question string, isNew bool) (string, error) {
 	if err != nil || !isNew {
 		return first, err
 	}
-	if second, err := read("Once more"); err != nil || second != first {
-		return "", usageErrorf("%s: the two are not the same; nothing was written", question)
+	if second, err := read("Repeat the passphrase"); err != nil || second != first {
+		return "", usageErrorf("%s: the passphrases do not match; nothing was written", question)
 	}
 	return first, nil
 }

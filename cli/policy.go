@@ -19,8 +19,8 @@ func policyFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{Name: "name", Usage: "`NAME` of the policy"},
 		&cli.StringFlag{Name: "path-pattern", Usage: "`PATTERN` of paths: exact:TEXT, prefix:TEXT, glob:TEXT or regexp:TEXT"},
-		&cli.StringFlag{Name: "spiffeid-pattern", Usage: "`PATTERN` of SPIFFE ids, written likewise"},
-		&cli.StringFlag{Name: "permissions", Usage: "`LIST` with commas between: read, write, list, execute, super"},
+		&cli.StringFlag{Name: "spiffeid-pattern", Usage: "`PATTERN` of SPIFFE IDs, in the same format as --path-pattern"},
+		&cli.StringFlag{Name: "permissions", Usage: "comma-separated `LIST` of permissions: read, write, list, execute, super"},
 	}
 }
 
@@ -33,7 +33,7 @@ const patternHelp = `Patterns match whole names, never a part:
 Only a pattern that begins with spike/system grants rights on those reserved paths.`
 
 func policyCommand() *cli.Command {
-	return &cli.Command{Name: "policy", Usage: "say who may do what", Subcommands: []*cli.Command{
+	return &cli.Command{Name: "policy", Usage: "manage access policies", Subcommands: []*cli.Command{
 		{Name: "create", Usage: "create a policy; it must not exist", Description: patternHelp, Flags: policyFlags(), Action: withClient(createPolicy)},
 		{Name: "apply", Usage: "create or replace a policy", Description: patternHelp + "\n\nA file has name, spiffeidPattern, pathPattern and permissions, or is what 'policy get --format yaml' prints." +
 			"\nWith --name, it may be a policy in S3's format whose resources are paths of secrets.",
@@ -41,8 +41,8 @@ func policyCommand() *cli.Command {
 			Action: withClient(applyPolicy)},
 		{Name: "get", Usage: "show a policy", ArgsUsage: "NAME", Action: withClient(getPolicy)},
 		{Name: "list", Usage: "list all policies", Action: withClient(listPolicies)},
-		{Name: "delete", Usage: "delete a policy: what it granted is denied from now on", ArgsUsage: "NAME",
-			Flags: []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}}, Action: withClient(deletePolicy)},
+		{Name: "delete", Usage: "delete a policy, which revokes the access that it granted", ArgsUsage: "NAME",
+			Flags: []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}}, Action: withClient(deletePolicy)},
 	}}
 }
 
@@ -58,7 +58,7 @@ func parsePattern(flag, s string) (secret.Pattern, error) {
 	case strings.HasPrefix(s, "^") && strings.HasSuffix(s, "$"):
 		return secret.Pattern{Kind: secret.Regexp, Text: s}, nil
 	}
-	return secret.Pattern{}, usageErrorf("--%s is written exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$", flag)
+	return secret.Pattern{}, usageErrorf("--%s must be exact:TEXT, prefix:TEXT, glob:TEXT, regexp:TEXT or ^EXPRESSION$", flag)
 }
 
 func policyFromFlags(c *cli.Context) (types.Policy, error) {
@@ -141,7 +141,7 @@ func readPolicyFile(c *cli.Context) ([]byte, error) {
 	}
 	for _, f := range policyFlags() {
 		if name := f.Names()[0]; c.IsSet(name) && (name != "name" || !s3PolicyRegexp.Match(text)) {
-			return nil, usageErrorf("--%s does not go with --file: the file says it", name)
+			return nil, usageErrorf("--%s cannot be combined with --file, which already sets it", name)
 		}
 	}
 	return text, nil
@@ -152,7 +152,7 @@ func policyFromYAML(text []byte) (p types.Policy, err error) {
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	decoder.KnownFields(true)
 	if err := decoder.Decode(&f); err != nil {
-		return p, usageErrorf("the policy file is not understood: %s", strings.ReplaceAll(err.Error(), " in type cli.policyFile", ""))
+		return p, usageErrorf("invalid policy file: %s", strings.ReplaceAll(err.Error(), " in type cli.policyFile", ""))
 	}
 	p = f.Policy
 	if p.SPIFFEID == (secret.Pattern{}) {

@@ -30,11 +30,11 @@ type s3PolicyApplyResult struct {
 func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	name := c.String("name")
 	if name == "" {
-		return usageErrorf("a policy in S3's format needs --name; a later edition replaces it by that name")
+		return usageErrorf("a policy in S3's format requires --name, by which a later version replaces it")
 	}
 	t, err := translateS3Policy(text, name)
 	if err != nil {
-		return hintedError{markLocal(err), "nothing was changed; a previous edition stays in force"}
+		return hintedError{markLocal(err), "nothing was changed; any previous version of the policy stays in force"}
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -45,7 +45,7 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 		return err
 	}
 	incomplete := func(err error) error {
-		return fmt.Errorf("%w; parts of both editions may be in force: run the command again", err)
+		return fmt.Errorf("%w; parts of both the old and the new policy may be in force: run the command again", err)
 	}
 	answer := s3PolicyApplyResult{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
 	for _, part := range t.Policies {
@@ -69,7 +69,7 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 			fmt.Fprintln(c.App.ErrWriter, "Note:", note)
 		}
 		for _, part := range answer.Deleted {
-			fmt.Fprintf(c.App.ErrWriter, "policy %s of the previous edition is deleted\n", part)
+			fmt.Fprintf(c.App.ErrWriter, "policy %s of the previous version is deleted\n", part)
 		}
 	})
 }

@@ -12,7 +12,7 @@ import (
 )
 
 func quotaCommand() *cli.Command {
-	return &cli.Command{Name: "quota", Usage: "limit how much one part of the tree may hold (takes the rights to policies)", Subcommands: []*cli.Command{
+	return &cli.Command{Name: "quota", Usage: "limit the size and number of secrets below a path (requires permission to manage policies)", Subcommands: []*cli.Command{
 		{Name: "set", Usage: "limit the secrets at PATH and below it, or change the limits", ArgsUsage: "PATH",
 			Description: "Writes that would exceed a limit are refused; nothing is deleted. Quotas do not overlap.\nAll versions of a secret count, with about as much memory as they take on each peer.",
 			Flags: []cli.Flag{
@@ -20,8 +20,8 @@ func quotaCommand() *cli.Command {
 				&cli.Uint64Flag{Name: "secrets", DefaultText: "no limit", Usage: "`NUMBER` of secrets"},
 			},
 			Action: withClient(setQuota)},
-		{Name: "list", Usage: "show all quotas with their use", Action: withClient(listQuotas)},
-		{Name: "delete", Usage: "lift the limits of PATH; its secrets stay", ArgsUsage: "PATH", Action: withClient(deleteQuota)},
+		{Name: "list", Usage: "list all quotas with their usage", Action: withClient(listQuotas)},
+		{Name: "delete", Usage: "remove the quota of PATH, and keep its secrets", ArgsUsage: "PATH", Action: withClient(deleteQuota)},
 	}}
 }
 
@@ -52,7 +52,7 @@ func setQuota(c *cli.Context, dial dialer) error {
 		}
 	}
 	if q.MaxBytes == 0 && q.MaxSecrets == 0 {
-		return usageErrorf("give --size, --secrets, or both; 'spikectl quota delete PATH' lifts the limits")
+		return usageErrorf("specify --size, --secrets, or both; 'spikectl quota delete PATH' removes a quota")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -117,5 +117,5 @@ func deleteQuota(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s has no quota any more\n", path) })
+	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s no longer has a quota\n", path) })
 }

@@ -24,22 +24,22 @@ import (
 // stopped peer.
 func offlineCommands() []*cli.Command {
 	dir := &cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` of the stopped peer"}
-	auditDir := &cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "its audit `DIRECTORY` (default: audit in the data directory)"}
+	auditDir := &cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "the peer's audit `DIRECTORY` (default: audit in the data directory)"}
 	return []*cli.Command{
 		{Name: "inspect", Usage: "show what a stopped peer's data directory holds", Flags: []cli.Flag{dir}, Action: inspectDataDir},
-		{Name: "recover", Usage: "after a majority lost its disks: go on from one stopped peer", Flags: []cli.Flag{dir, auditDir,
-			&cli.StringFlag{Name: "peers", Usage: "all survivors, this one included: `ID=HOST:PORT,…`"},
-			&cli.StringSliceFlag{Name: "report", Usage: "`FILE` with what 'spikectl cluster inspect --format json' says of a survivor that is stopped, too"},
-			&cli.BoolFlag{Name: "dry-run", Usage: "say what would be done, and do nothing"},
-			&cli.BoolFlag{Name: "mistaken-recovery", Usage: "although another peer was recovered and has stopped this one: what that peer acknowledged since is lost"},
-			&cli.BoolFlag{Name: "force", Usage: "although a survivor holds newer data or does not answer: what it has beyond this peer is lost"},
+		{Name: "recover", Usage: "rebuild the cluster from one stopped peer, after a majority lost its disks", Flags: []cli.Flag{dir, auditDir,
+			&cli.StringFlag{Name: "peers", Usage: "all surviving peers, including this one: `ID=HOST:PORT,…`"},
+			&cli.StringSliceFlag{Name: "report", Usage: "`FILE` with the output of 'spikectl cluster inspect --format json' for another stopped survivor"},
+			&cli.BoolFlag{Name: "dry-run", Usage: "show what would be done, without changing anything"},
+			&cli.BoolFlag{Name: "mistaken-recovery", Usage: "recover even if another recovered peer has superseded this one; writes acknowledged by that peer since then are lost"},
+			&cli.BoolFlag{Name: "force", Usage: "recover even if another survivor has newer data or is unreachable; its newer data is lost"},
 			yesFlag()},
 			Description: "The peer becomes the only voter of the cluster, under a new incarnation, with everything that is in its\n" +
-				"log; what the lost ones had acknowledged beyond it is gone. Choose the survivor that has most: of each\n" +
-				"other one in --peers it must be known what it holds, from --report or from its API (--address), and none\n" +
-				"may hold more. Afterwards start this peer, and bring the others back: of each move raft/ out of its data\n" +
-				"directory and leave audit/ there, then 'spikectl cluster join ID HOST:PORT' and promote. One that comes back as it was is told, and ends.\n" +
-				"Interrupted, it is run again with the same arguments.",
+				"log; later writes that the lost peers acknowledged are gone. Choose the most up-to-date survivor. The state of each\n" +
+				"other peer in --peers must be known, from --report or from its API (--address), and none\n" +
+				"may have newer data. Afterwards start this peer and add the others again: move raft/ out of each data\n" +
+				"directory and leave audit/ there, then 'spikectl cluster join ID HOST:PORT' and promote. A peer that restarts with its old data exits.\n" +
+				"If the command is interrupted, run it again with the same arguments.",
 			Action: recoverFromDataDir},
 	}
 }
@@ -74,7 +74,7 @@ func newDataDirReport(r cluster.DataDirReport) dataDirReport {
 func (d dataDirReport) toClusterReport() (r cluster.DataDirReport, err error) {
 	id, err := hex.DecodeString(d.ClusterID)
 	if err != nil || len(id) != 16 || d.ID == "" || d.Incarnation == 0 {
-		return r, errors.New("it is not a report of 'spikectl cluster inspect --format json'")
+		return r, errors.New("the file is not the output of 'spikectl cluster inspect --format json'")
 	}
 	return cluster.DataDirReport{ID: d.ID, ClusterID: [16]byte(id), Incarnation: d.Incarnation, LastTerm: d.LastTerm, LastIndex: d.LastIndex}, nil
 }
@@ -84,7 +84,7 @@ func dataDirFromFlags(c *cli.Context) (string, error) {
 		return "", err
 	}
 	if c.String("data-dir") == "" {
-		return "", usageErrorf("name the data directory of the stopped peer: --data-dir")
+		return "", usageErrorf("specify the data directory of the stopped peer with --data-dir")
 	}
 	return c.String("data-dir"), nil
 }
@@ -132,7 +132,7 @@ func recoverFromDataDir(c *cli.Context) error {
 	for _, item := range splitCommaList([]string{c.String("peers")}) {
 		id, address, ok := strings.Cut(item, "=")
 		if !ok || id == "" || address == "" || slices.Contains(ids, id) {
-			return usageErrorf("--peers: %q is not written ID=HOST:PORT, or is there twice", item)
+			return usageErrorf("--peers: %q is not in the form ID=HOST:PORT, or is listed twice", item)
 		}
 		ids = append(ids, id)
 		if id == here.ID {
@@ -158,7 +158,7 @@ func recoverFromDataDir(c *cli.Context) error {
 	w := c.App.ErrWriter
 	fmt.Fprintf(w, "%s, which ends at entry %d of term %d, becomes the only voter of cluster %s.\n", here.ID, before.LastIndex, before.LastTerm, hex.EncodeToString(here.ClusterID[:]))
 	if len(lost) > 0 {
-		fmt.Fprintf(w, "Not listed, so permanently lost: %s. What they acknowledged beyond that entry is gone.\n", strings.Join(lost, ", "))
+		fmt.Fprintf(w, "Not listed, so permanently lost: %s. Writes that those peers acknowledged after that entry are gone.\n", strings.Join(lost, ", "))
 	}
 	if r.Force {
 		for _, line := range describeForcedLosses(before, r.OtherReports, ids) {
@@ -215,7 +215,7 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 		}
 		return ids2
 	}
-	why := errors.New("it does not answer, and there is no report")
+	why := errors.New("the peer is not responding, and no --report was given")
 	if len(missing()) > 0 {
 		if err := querySurvivors(c, known); err != nil {
 			if errors.Is(err, errHasQuorum) {
@@ -225,8 +225,8 @@ func collectSurvivorReports(c *cli.Context, here cluster.DataDirReport, ids []st
 		}
 	}
 	if left := missing(); len(left) > 0 && !c.Bool("force") {
-		return nil, hintedError{fmt.Errorf("it is not known what %s holds: %w", strings.Join(left, ", "), why),
-			"give its API address (--address), or stop it and give --report FILE of 'spikectl cluster inspect --format json'; one that is lost is not listed in --peers"}
+		return nil, hintedError{fmt.Errorf("cannot determine which data %s has: %w", strings.Join(left, ", "), why),
+			"pass the peer's API address (--address), or stop it and pass --report FILE from 'spikectl cluster inspect --format json'; do not list lost peers in --peers"}
 	}
 	var list []cluster.DataDirReport
 	for id, r := range known {
@@ -245,7 +245,7 @@ func describeForcedLosses(here cluster.DataDirReport, others []cluster.DataDirRe
 		switch {
 		case id == here.ID:
 		case at < 0:
-			lines = append(lines, fmt.Sprintf("Not known what %s holds: it may be more, and would be lost.", id))
+			lines = append(lines, fmt.Sprintf("The data of %s is unknown: it may be newer, and would be lost.", id))
 		case others[at].Incarnation != here.Incarnation || !others[at].IsNewerThan(here):
 		case others[at].LastTerm == here.LastTerm:
 			lines = append(lines, fmt.Sprintf("LOST by --force: %s holds %s more (up to %d of term %d).", id,
@@ -257,7 +257,7 @@ func describeForcedLosses(here cluster.DataDirReport, others []cluster.DataDirRe
 	return lines
 }
 
-var errHasQuorum = errors.New("there is a quorum, and nothing to recover")
+var errHasQuorum = errors.New("the cluster has a quorum, so there is nothing to recover")
 
 // querySurvivors asks the peers at all configured addresses for the state of their data.
 func querySurvivors(c *cli.Context, known map[string]cluster.DataDirReport) error {
@@ -282,7 +282,7 @@ func querySurvivors(c *cli.Context, known map[string]cluster.DataDirReport) erro
 			}
 			r, err := dataDirReport{ID: p.ID, ClusterID: status.ClusterID, Incarnation: status.Incarnation, LastTerm: p.LastTerm, LastIndex: p.LastIndex}.toClusterReport()
 			if err != nil {
-				return fmt.Errorf("%s: what it says of its data is not understood", p.ID)
+				return fmt.Errorf("%s: cannot decode the peer's report of its data", p.ID)
 			}
 			known[p.ID] = r
 		}

@@ -18,7 +18,7 @@ func TestForcedLosses(t *testing.T) {
 	want := []string{
 		"LOST by --force: b holds 2 entries more (up to 293 of term 11).",
 		"LOST by --force: c holds newer entries (up to 290 of term 12).",
-		"Not known what f holds: it may be more, and would be lost.",
+		"The data of f is unknown: it may be newer, and would be lost.",
 		"LOST by --force: g holds 1 entry more (up to 292 of term 11).",
 	}
 	if !slices.Equal(got, want) {

@@ -21,20 +21,20 @@ import (
 const minRekeyTimeout = time.Minute
 
 func rekeyCommand() *cli.Command {
-	return &cli.Command{Name: "rekey", Usage: "give the cluster a new root key, and Keepers new shares (role superuser)",
-		Description: "No request waits for it. Until it is committed the old shares open the cluster, from then on the new ones do.\n" +
+	return &cli.Command{Name: "rekey", Usage: "replace the root key, and distribute new shares to the Keepers (role superuser)",
+		Description: "A rekey does not block requests. The old shares unseal the cluster until it is committed, and the new ones afterwards.\n" +
 			"Keepers are added or removed by name, once every peer has them in --keepers. Earlier recovery shares no\n" +
 			"longer open the cluster afterwards: export new ones. Keep the earlier ones until the archive has the\n" +
 			"new keyring. If it is interrupted, run the same command again, or --cancel.",
 		Flags: []cli.Flag{
-			&cli.IntFlag{Name: "shares", DefaultText: "that of the Keepers", Usage: "`NUMBER` of shares"},
+			&cli.IntFlag{Name: "shares", DefaultText: "the number of Keepers", Usage: "`NUMBER` of shares"},
 			&cli.IntFlag{Name: "threshold", DefaultText: "more than half", Usage: "`NUMBER` of shares needed to unseal"},
 			&cli.StringSliceFlag{Name: "keepers", DefaultText: "all that the peer knows", Usage: "`NAMES` of the Keepers that get a share, separated by commas"},
 			&cli.BoolFlag{Name: "allow-single-share", Usage: "permit a threshold of 1, so that each Keeper holds the whole root key"},
-			&cli.BoolFlag{Name: "force", Usage: "go on although a member does not answer; if it does not know the Keepers, it stays sealed"},
+			&cli.BoolFlag{Name: "force", Usage: "continue even if a member is unreachable; that member stays sealed if it does not know the new Keepers"},
 			&cli.BoolFlag{Name: "wait", Usage: "wait until every record is re-encrypted"},
-			&cli.StringFlag{Name: "id", Usage: "`ID` of an earlier run whose outcome is unknown: what that has done is not done again"},
-			&cli.BoolFlag{Name: "cancel", Usage: "give up a rekey that was begun and not committed"},
+			&cli.StringFlag{Name: "id", Usage: "`ID` of an earlier rekey with an unknown outcome, to resume it without repeating completed steps"},
+			&cli.BoolFlag{Name: "cancel", Usage: "cancel a rekey that was started but not committed"},
 		},
 		Action: withConnection(connectWithoutTimeout, rekey)}
 }
@@ -63,7 +63,7 @@ func rekey(c *cli.Context, dial dialer) error {
 				say("no rekey is pending")
 				return
 			}
-			say("the pending share set %.8s was given up; the root key is what it was", set)
+			say("the pending share set %.8s was discarded; the root key is unchanged", set)
 		})
 	}
 	q := types.RekeyRequest{ID: c.String("id"), Shares: c.Int("shares"), Threshold: c.Int("threshold"), Keepers: splitCommaList(c.StringSlice("keepers")),
@@ -71,7 +71,7 @@ func rekey(c *cli.Context, dial dialer) error {
 	if q.ID == "" {
 		q.ID = types.NewID()
 	}
-	say("making a new root key, and giving the Keepers their shares …")
+	say("creating a new root key and distributing its shares to the Keepers …")
 	heard := startSlowResponseNotice(c)
 	err = cl.Rekey(within, q)
 	heard()
@@ -81,14 +81,14 @@ func rekey(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return withRoleHint(err, "superuser")
 	}
-	say("committed: the older recovery shares no longer open the cluster. ALARM until there are new ones: " +
+	say("rekey committed: the older recovery shares no longer unseal the cluster. ALARM until new ones are exported: " +
 		"'spikectl operator recover --recipients-file FILE' (role recover)")
 	if text := awaitArchivedKeyring(ctx, cl); text != "" {
 		say("%s", text)
 	}
 	keys, err := awaitReencryption(ctx, cl, c.Bool("wait"), say)
 	if err != nil {
-		return hintedError{err, "the rekey is committed; what follows goes on by itself: 'spikectl key status'"}
+		return hintedError{err, "the rekey is committed, and re-encryption continues in the background; see 'spikectl key status'"}
 	}
 	if keys.ShareSet != nil { // the defaults may have changed the numbers
 		say("share set: %s", describeShareSet(keys.ShareSet))
@@ -138,7 +138,7 @@ func awaitArchivedKeyring(ctx context.Context, cl *client.Client) string {
 func checkRekeyFlags(c *cli.Context) error {
 	for _, name := range []string{"shares", "threshold"} {
 		if c.IsSet(name) && c.Int(name) < 1 {
-			return usageErrorf("--%s %d: give 1 or more, or leave it out", name, c.Int(name))
+			return usageErrorf("--%s %d: must be at least 1, or be omitted", name, c.Int(name))
 		}
 	}
 	if !c.Bool("cancel") {
@@ -146,7 +146,7 @@ func checkRekeyFlags(c *cli.Context) error {
 	}
 	for _, name := range []string{"shares", "threshold", "keepers", "allow-single-share", "force", "wait", "id"} {
 		if c.IsSet(name) {
-			return usageErrorf("--cancel begins nothing: leave out --%s", name)
+			return usageErrorf("--cancel cannot be combined with --%s", name)
 		}
 	}
 	return nil

@@ -15,13 +15,13 @@ import (
 )
 
 func replaceCommand() *cli.Command {
-	return &cli.Command{Name: "replace", Usage: "put a new peer in the place of another, dead or alive", ArgsUsage: "OLD NEW ADDRESS",
-		Flags: []cli.Flag{yesFlag(), &cli.BoolFlag{Name: "learner", Usage: "give the new one no vote, although the old one has one"},
-			&cli.BoolFlag{Name: "voter", Usage: "give the new one a vote, although the old one has none"}},
+	return &cli.Command{Name: "replace", Usage: "replace a running or failed peer with a new one", ArgsUsage: "OLD NEW ADDRESS",
+		Flags: []cli.Flag{yesFlag(), &cli.BoolFlag{Name: "learner", Usage: "keep the new peer a learner, even if the old one is a voter"},
+			&cli.BoolFlag{Name: "voter", Usage: "make the new peer a voter, even if the old one is a learner"}},
 		Description: "NEW joins as a learner, gets a vote when it has caught up, if OLD has one, then OLD is removed; an OLD\n" +
 			"that does not answer loses its vote first, so that NEW never counts beside it. ADDRESS is the host:port of NEW's peer\n" +
 			"link; start NEW with --join, before this or after. It takes as long as NEW takes to catch up (--timeout,\n" +
-			"10m). Interrupted, it is run again with the same arguments and goes on; after OLD lost its vote, with\n" +
+			"10m). If interrupted, run it again with the same arguments; if OLD was already demoted, add\n" +
 			"--voter.",
 		Action: withConnection(connectWithTimeout, replaceMember)}
 }
@@ -37,15 +37,15 @@ func replaceMember(c *cli.Context, dial dialer) error {
 	}
 	r := memberReplacement{oldID: c.Args().Get(0), newID: c.Args().Get(1), address: c.Args().Get(2), wantVoter: c.Bool("voter"), voterDecided: c.Bool("voter") || c.Bool("learner")}
 	if c.Bool("voter") && c.Bool("learner") {
-		return usageErrorf("--voter and --learner do not go together")
+		return usageErrorf("--voter cannot be combined with --learner")
 	}
 	if err := checkPeerAddress(r.address); err != nil {
 		return err
 	}
 	if r.oldID == r.newID {
-		return usageErrorf("%s cannot take its own place: to bring it back without its data, remove it, then join and promote it", r.oldID)
+		return usageErrorf("%s cannot replace itself: to bring it back without its data, remove it, then join and promote it", r.oldID)
 	}
-	if err := confirmIrreversible(c, fmt.Sprintf("Put %s in the place of %s, and remove %s?", r.newID, r.oldID, r.oldID)); err != nil {
+	if err := confirmIrreversible(c, fmt.Sprintf("Add %s as the replacement of %s, and remove %s?", r.newID, r.oldID, r.oldID)); err != nil {
 		return err
 	}
 	if !c.IsSet("timeout") {
@@ -87,13 +87,13 @@ func replaceMember(c *cli.Context, dial dialer) error {
 		}
 		again := "run the same command again"
 		if r.oldDemoted {
-			again += fmt.Sprintf(", with --voter: %s has no vote any more", r.oldID)
+			again += fmt.Sprintf(", with --voter: %s is no longer a voter", r.oldID)
 		}
 		if late = r.timeoutError(c.Duration("timeout"), err, again); ctx.Err() != nil {
 			return late
 		}
 		if !isTransient(err) {
-			return withRoleHint(hintedError{err, "what was done so far stays; once the reason is gone, " + again}, "superuser")
+			return withRoleHint(hintedError{err, "the completed steps are kept; after fixing the cause, " + again}, "superuser")
 		}
 		select {
 		case <-ctx.Done():
@@ -102,7 +102,7 @@ func replaceMember(c *cli.Context, dial dialer) error {
 		}
 	}
 	return printResult(c, map[string]any{"removed": r.oldID, "member": r.newID, "voter": r.wantVoter, "done": true}, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "%s has taken the place of %s; stop %s if it runs; its audit log is worth keeping\n", r.newID, r.oldID, r.oldID)
+		fmt.Fprintf(c.App.ErrWriter, "%s has replaced %s; stop %s if it is running, and keep its audit log\n", r.newID, r.oldID, r.oldID)
 	})
 }
 
@@ -120,7 +120,7 @@ func (r memberReplacement) timeoutError(timeout time.Duration, err error, again 
 		return hintedError{secret.Errorf(secret.CodeUnavailable, "%s did not come up at %s in %s; it is a learner, %s is unchanged", r.newID, r.address, timeout, r.oldID),
 			fmt.Sprintf("start %s with --join, then %s", r.newID, again)}
 	}
-	return hintedError{err, "what was done so far stays; see 'spikectl status', then " + again}
+	return hintedError{err, "the completed steps are kept; see 'spikectl status', then " + again}
 }
 
 type replaceStep struct {
@@ -171,12 +171,12 @@ func (r *memberReplacement) nextStep(ctx context.Context, cl *client.Client) (re
 	case id.AppliedIndex+maxReplacementLag < r.highestCommitIndex(status):
 		return replaceStep{fmt.Sprintf("waiting for %s to catch up", r.newID), func(context.Context) error { return errNewPeerLagging }}, nil
 	case !id.Voter && r.wantVoter && old.Voter && !old.Reachable:
-		return replaceStep{r.oldID + " does not answer: it loses its vote", func(ctx context.Context) error {
+		return replaceStep{r.oldID + " is not responding: demoting it to a learner", func(ctx context.Context) error {
 			r.oldDemoted = true
 			return cl.DemoteMember(ctx, r.oldID)
 		}}, nil
 	case !id.Voter && r.wantVoter:
-		return replaceStep{r.newID + " gets a vote once it has caught up", func(ctx context.Context) error { return cl.PromoteMember(ctx, r.newID) }}, nil
+		return replaceStep{r.newID + " becomes a voter once it has caught up", func(ctx context.Context) error { return cl.PromoteMember(ctx, r.newID) }}, nil
 	}
 	return replaceStep{r.oldID + " is removed", func(ctx context.Context) error { return r.removeOld(ctx, cl) }}, nil
 }
@@ -203,6 +203,6 @@ func (r memberReplacement) removeOld(ctx context.Context, cl *client.Client) err
 }
 
 var (
-	errNewPeerUnreachable = secret.Errorf(secret.CodeUnavailable, "the new peer is not up")
+	errNewPeerUnreachable = secret.Errorf(secret.CodeUnavailable, "the new peer is not reachable")
 	errNewPeerLagging     = secret.Errorf(secret.CodeUnavailable, "the new peer has not caught up")
 )

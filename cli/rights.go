@@ -34,7 +34,7 @@ func whoamiCommand() *cli.Command {
 			Expires time.Time `json:"expires"`
 		}{id.String(), string(caller.Role), source.Expiry()}
 		return printResult(c, answer, func(w io.Writer) {
-			role := "none: policies say what you may do"
+			role := "none: access is determined by policies"
 			if answer.Role != "" {
 				role = answer.Role
 			}
@@ -44,8 +44,8 @@ func whoamiCommand() *cli.Command {
 }
 
 func canICommand() *cli.Command {
-	return &cli.Command{Name: "can-i", Usage: "tell whether you may do something: the exit status is 2 if not", ArgsUsage: "read|write|list|execute|super PATH",
-		Flags:  []cli.Flag{&cli.StringFlag{Name: "as", Usage: "ask for this SPIFFE `ID`, which takes the right to read policies"}},
+	return &cli.Command{Name: "can-i", Usage: "check whether you have a permission on a path; exit status 2 means no", ArgsUsage: "read|write|list|execute|super PATH",
+		Flags:  []cli.Flag{&cli.StringFlag{Name: "as", Usage: "check for this SPIFFE `ID` instead; requires permission to read policies"}},
 		Action: withClient(canI)}
 }
 

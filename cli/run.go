@@ -30,14 +30,14 @@ instead. SPIKE_FILES names their directory, and the files follow the secrets.
 Signals are passed on, and the exit status is that of the program.`,
 		Flags: []cli.Flag{
 			&cli.StringSliceFlag{Name: "secret", Aliases: []string{"s"}, Usage: "`PATH` of a secret, or PREFIX=PATH"},
-			&cli.BoolFlag{Name: "files", Usage: "give the values as files in memory"},
+			&cli.BoolFlag{Name: "files", Usage: "provide the values as files in an in-memory file system"},
 			&cli.StringFlag{Name: "on-change", Usage: "what to do when a secret changes: restart, or the `NAME` of a signal, such as HUP"},
 		}, Action: withConnection(connectWithoutTimeout, runProgram)}
 }
 
 func runProgram(c *cli.Context, dial dialer) error {
 	if c.NArg() == 0 {
-		return usageErrorf("no program is named; write spikectl run --secret PATH -- COMMAND")
+		return usageErrorf("no command was given; usage: spikectl run --secret PATH -- COMMAND")
 	}
 	if _, err := exec.LookPath(c.Args().First()); err != nil {
 		return usageErrorf("%w", err)
@@ -118,7 +118,7 @@ func parseInjectedSecrets(c *cli.Context) (*injectedSecrets, error) {
 		g.paths, g.prefixes = append(g.paths, path), append(g.prefixes, prefix)
 	}
 	if len(g.paths) == 0 {
-		return nil, usageErrorf("no secret is named: --secret PATH")
+		return nil, usageErrorf("no secret was given: add --secret PATH")
 	}
 	return g, nil
 }
@@ -137,11 +137,11 @@ func (g *injectedSecrets) read(ctx context.Context) (environment []string, chang
 			name, content := g.prefixes[i]+key, value.Bytes()
 			if g.dir == "" {
 				if name = envVarName(name); bytes.IndexByte(content, 0) >= 0 {
-					return nil, false, usageErrorf("%s: the value of %q has a zero byte, which no environment can hold; use --files", path, key)
+					return nil, false, usageErrorf("%s: the value of %q contains a NUL byte, which an environment variable cannot hold; use --files", path, key)
 				}
 			}
 			if _, twice := all[name]; twice {
-				return nil, false, usageErrorf("two values would be called %s; write --secret PREFIX=PATH", name)
+				return nil, false, usageErrorf("two values would both be named %s; use --secret PREFIX=PATH", name)
 			}
 			all[name] = content
 		}
@@ -228,7 +228,7 @@ func (g *injectedSecrets) runReload(ctx context.Context, c *cli.Context, changed
 		}
 		environment, differs, err := g.read(ctx)
 		if err != nil && ctx.Err() == nil {
-			fmt.Fprintf(c.App.ErrWriter, "the program keeps its values until the new ones can be read: %v\n", err)
+			fmt.Fprintf(c.App.ErrWriter, "failed to read the changed secrets; the program keeps its current values: %v\n", err)
 		}
 		for err != nil {
 			if !wait.Sleep(ctx, secretRetryInterval) {

@@ -14,28 +14,28 @@ import (
 )
 
 func sealCommand() *cli.Command {
-	return &cli.Command{Name: "seal", Usage: "have all peers drop their keys: nothing is served until 'unseal' (role superuser)",
-		Description: "When it returns, no peer answers from keys any more. A peer that is cut off cannot answer either, and drops its keys\nwhen it hears of it. Restarted peers stay sealed. Peers go on voting and replicating.\nMeanwhile no peer refills a Keeper that restarts: without recovery shares, restart none. The seal is refused when\nnothing would open the cluster again.",
-		Flags:       []cli.Flag{peerFlag("seal only this peer, restarts included"), forceFlag(), yesFlag()},
+	return &cli.Command{Name: "seal", Usage: "seal the cluster: all peers drop their keys and serve nothing until 'unseal' (role superuser)",
+		Description: "When the command returns, no peer serves secrets. A partitioned peer cannot serve either, and drops its keys\nwhen it reconnects. Restarted peers stay sealed. Peers keep voting and replicating.\nMeanwhile no peer refills a Keeper that restarts: without recovery shares, restart none. The seal is refused when\nnothing would open the cluster again.",
+		Flags:       []cli.Flag{peerFlag("seal only this peer; it stays sealed across restarts"), forceFlag(), yesFlag()},
 		Action:      withClient(sealAction(true))}
 }
 
 func unsealCommand() *cli.Command {
-	return &cli.Command{Name: "unseal", Usage: "let the peers have their keys again, from the Keepers (role superuser)",
+	return &cli.Command{Name: "unseal", Usage: "unseal the cluster: the peers get their keys from the Keepers again (role superuser)",
 		Description: "Peers that were sealed alone, by --peer, stay sealed until --peer unseals them.",
-		Flags:       []cli.Flag{peerFlag("unseal only this peer, which was sealed by itself")},
+		Flags:       []cli.Flag{peerFlag("unseal only this peer, which was sealed with --peer")},
 		Action:      withClient(sealAction(false))}
 }
 
 // forceFlag returns the flag of commands that remove keys from peers.
 func forceFlag() cli.Flag {
-	return &cli.BoolFlag{Name: "force", Usage: "although nothing may open the cluster again: all secrets can be lost permanently"}
+	return &cli.BoolFlag{Name: "force", Usage: "proceed even if the cluster could not be unsealed again; all secrets can be lost permanently"}
 }
 
 // printForceWarning prints the risk of --force, even if no question is asked.
 func printForceWarning(c *cli.Context) {
 	if c.Bool("force") {
-		fmt.Fprintln(c.App.ErrWriter, "WARNING: with --force nothing is checked. When too few Keepers have their shares and no recovery shares were written, all secrets and policies are lost permanently.")
+		fmt.Fprintln(c.App.ErrWriter, "WARNING: --force skips the safety checks. If too few Keepers have their shares and no recovery shares were written, all secrets and policies are lost permanently.")
 	}
 }
 
@@ -61,7 +61,7 @@ func sealAction(on bool) func(*cli.Context, dialer) error {
 		}
 		peer := c.String("peer")
 		if c.IsSet("peer") && peer == "" {
-			return usageErrorf("--peer is empty; without it the whole cluster is meant")
+			return usageErrorf("--peer must not be empty; omit it to select the whole cluster")
 		}
 		if on {
 			question := "Seal the cluster? Nothing is served until 'spikectl operator unseal'"
@@ -132,9 +132,9 @@ func printSealResult(w io.Writer, r sealResult) {
 	case r.Sealed:
 		fmt.Fprintf(w, "%s is sealed until 'spikectl operator unseal --peer %s'\n", r.Peer, r.Peer)
 	case r.Peer == "":
-		fmt.Fprintln(w, "the cluster is not sealed any more")
+		fmt.Fprintln(w, "the cluster is no longer sealed")
 	default:
-		fmt.Fprintf(w, "%s may have its keys again\n", r.Peer)
+		fmt.Fprintf(w, "%s is allowed to unseal again\n", r.Peer)
 	}
 	if done != "" && r.Sealed {
 		fmt.Fprintf(w, "without keys: %s\n", done)
@@ -142,8 +142,8 @@ func printSealResult(w io.Writer, r sealResult) {
 		fmt.Fprintf(w, "with their keys: %s\n", done)
 	}
 	if others != "" && r.Sealed {
-		fmt.Fprintf(w, "not heard of: %s; cut off or down, they can serve nothing, and drop their keys when they hear of it\n", others)
+		fmt.Fprintf(w, "not confirmed: %s; these peers are unreachable, cannot serve requests, and drop their keys when they reconnect\n", others)
 	} else if others != "" {
-		fmt.Fprintf(w, "not yet: %s; 'spikectl status' says why\n", others)
+		fmt.Fprintf(w, "still sealed: %s; 'spikectl status' shows why\n", others)
 	}
 }

@@ -24,11 +24,11 @@ import (
 
 func secretCommand() *cli.Command {
 	versions := func(usage string) cli.Flag {
-		return &cli.StringFlag{Name: "versions", Aliases: []string{"v"}, Usage: "`NUMBERS` of versions, with commas between; " + usage}
+		return &cli.StringFlag{Name: "versions", Aliases: []string{"v"}, Usage: "comma-separated version `NUMBERS`; " + usage}
 	}
-	yes := &cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask"}
+	yes := &cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}
 	return &cli.Command{Name: "secret", Usage: "read and write secrets", Subcommands: []*cli.Command{
-		{Name: "put", Usage: "write the next version of a secret", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
+		{Name: "put", Usage: "write a new version of a secret", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
 			Description: `KEY=VALUE   the value itself; others on this machine can see a command line
 KEY=@FILE   the contents of a file, byte for byte
 KEY=-       standard input, without the newline at the end of a text
@@ -39,32 +39,32 @@ are not named. On a terminal it asks before keys are dropped. A value that begin
 with @, or is -, comes from a file or from standard input.
 
 ` + fromFlagHelp,
-			Flags:  []cli.Flag{fromFlag(), &cli.Uint64Flag{Name: "cas", DefaultText: "whatever it is", Usage: "only if this is the newest `VERSION` (0: there is none yet)"}, yes},
+			Flags:  []cli.Flag{fromFlag(), &cli.Uint64Flag{Name: "cas", DefaultText: "no check", Usage: "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)"}, yes},
 			Action: withClient(putSecret)},
 		{Name: "patch", Usage: "change some keys of a secret, and keep the others", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
-			Description: "Values are written as for 'put'. What others change meanwhile is kept, too. It takes the right to read the secret.",
+			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. Requires permission to read the secret.",
 			Flags:       []cli.Flag{fromFlag()},
 			Action:      withClient(patchSecret)},
 		{Name: "get", Usage: "read a secret, or one key of it", ArgsUsage: "PATH [KEY]",
 			Description: "One key's value is written byte for byte to a file or a pipe. On a terminal, a newline follows it.",
 			Flags:       append(exportFlags(), &cli.Uint64Flag{Name: "version", Aliases: []string{"v"}, DefaultText: "the current one", Usage: "`NUMBER` of the version"}),
 			Action:      withClient(getSecret)},
-		{Name: "list", Usage: "list paths", ArgsUsage: "[PREFIX]",
+		{Name: "list", Usage: "list the paths of secrets", ArgsUsage: "[PREFIX]",
 			Description: "With --folders, 'list PREFIX/' shows one level, like a directory.",
-			Flags:       []cli.Flag{&cli.BoolFlag{Name: "folders", Usage: "one level only: what lies deeper is shown as a folder, with a slash at its end"}},
+			Flags:       []cli.Flag{&cli.BoolFlag{Name: "folders", Usage: "list one level only; deeper paths are shown as folders, with a trailing slash"}},
 			Action:      withClient(listSecrets)},
 		{Name: "metadata", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata), Subcommands: []*cli.Command{
-			{Name: "get", Usage: "the same", ArgsUsage: "PATH", Action: withClient(showSecretMetadata)}, // SPIKE's form
+			{Name: "get", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata)}, // SPIKE's form
 			{Name: "set", Usage: "change the settings or the custom metadata of a secret", ArgsUsage: "PATH [KEY=VALUE...]",
-				Description: "KEY=VALUE is metadata of your own, such as owner=team-a. The secret need not have a value yet.\nWho may read the secret, can read all of it.",
+				Description: "KEY=VALUE is metadata of your own, such as owner=team-a. The secret need not have a value yet.\nEvery caller that may read the secret can read all its metadata.",
 				Flags: []cli.Flag{
 					&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
-					&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: as the cluster's settings say)"},
+					&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: use the cluster's setting)"},
 					&cli.BoolFlag{Name: "cas-required", Usage: "refuse a 'put' without --cas; --cas-required=false allows it again"},
 					&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written or undeleted from now on after this `DURATION`, such as 720h (0: never)"}},
 				Action: withClient(setMetadata)}}},
-		{Name: "delete", Usage: "delete versions so that they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
-			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo be rid of a secret, purge it.",
+		{Name: "delete", Usage: "soft-delete versions of a secret; they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
+			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo remove a secret permanently, purge it.",
 			Action:      withClient(changeVersionsAction("deleted", (*client.Client).Delete))},
 		{Name: "undelete", Usage: "make deleted versions readable again", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
 			Action: withClient(changeVersionsAction("undeleted", (*client.Client).Undelete))},
@@ -132,7 +132,7 @@ func confirmDroppedKeys(ctx context.Context, c *cli.Context, cl *client.Client, 
 	if expect == nil {
 		expect = &answer.Version
 	}
-	return expect, confirmAction(c, fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps what is not named", strings.Join(dropped, ", "), c.Args().First()))
+	return expect, confirmAction(c, fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps the other keys", strings.Join(dropped, ", "), c.Args().First()))
 }
 
 // patchSecret reads a secret, changes some keys and writes it. If another writer was faster, it
@@ -179,7 +179,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 		key, isJSON := strings.CutSuffix(key, ":")
 		if !ok || key == "" {
 			// Do not print the argument: it may be a secret typed in the wrong place.
-			return nil, usageErrorf("each value is written KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
+			return nil, usageErrorf("each value must be KEY=VALUE, KEY=@FILE or KEY=- (standard input); KEY:= takes JSON in the same ways")
 		}
 		if _, twice := values[key]; twice {
 			return nil, usageErrorf("the key %q is given twice", key)
@@ -224,7 +224,7 @@ func readValues(pairs []string, stdin io.Reader) (secret.Values, error) {
 func readLimited(r io.Reader) (string, error) {
 	b, err := io.ReadAll(io.LimitReader(r, maxValueFileSize+1))
 	if err == nil && len(b) > maxValueFileSize {
-		err = fmt.Errorf("more than %s", formatBytes(maxValueFileSize))
+		err = fmt.Errorf("the input is larger than %s", formatBytes(maxValueFileSize))
 	}
 	return string(b), err
 }
@@ -388,7 +388,7 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	for _, pair := range c.Args().Tail() {
 		key, value, ok := strings.Cut(pair, "=")
 		if !ok || key == "" {
-			return usageErrorf("metadata is written KEY=VALUE")
+			return usageErrorf("metadata must be in the form KEY=VALUE")
 		}
 		q.Custom[key] = &value
 	}
@@ -405,13 +405,13 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	}
 	if c.IsSet("delete-after") {
 		if d := c.Duration("delete-after"); d < 0 || d%time.Second != 0 {
-			return usageErrorf("--delete-after is a number of whole seconds, like 720h or 90s; 0 means never")
+			return usageErrorf("--delete-after must be a duration in whole seconds, such as 720h or 90s; 0 means never")
 		}
 		seconds := uint64(c.Duration("delete-after") / time.Second)
 		q.DeleteAfterSeconds = &seconds
 	}
 	if len(q.Custom) == 0 && q.MaxVersions == nil && q.CASRequired == nil && q.DeleteAfterSeconds == nil {
-		return usageErrorf("say what to change: KEY=VALUE, or a flag")
+		return usageErrorf("nothing to change: specify KEY=VALUE or a flag")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -462,7 +462,7 @@ func destroyVersions(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if c.String("versions") == "" {
-		return usageErrorf("name the versions to destroy with --versions")
+		return usageErrorf("specify the versions to destroy with --versions")
 	}
 	if err := confirmIrreversible(c, fmt.Sprintf("Destroy versions %s of %s?", c.String("versions"), c.Args().First())); err != nil {
 		return err

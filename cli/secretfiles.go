@@ -15,17 +15,17 @@ import (
 )
 
 const fromFlagHelp = `--from FILE takes all values of a file:
-  *.yaml, *.json, -   the manifest of a Secret of Kubernetes; or a configuration
+  *.yaml, *.json, -   the manifest of a Kubernetes Secret; or a configuration
   *.properties, .env  a configuration, such as Spring's application.properties
 Nested names of YAML become one key, as in Spring: spring.datasource.password.`
 
 func fromFlag() cli.Flag {
-	return &cli.StringFlag{Name: "from", Usage: "`FILE` with the values: a Secret of Kubernetes, YAML, JSON, properties or .env; - is standard input"}
+	return &cli.StringFlag{Name: "from", Usage: "`FILE` with the values: a Kubernetes Secret, YAML, JSON, properties or .env; - is standard input"}
 }
 
 func exportFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.StringFlag{Name: "as", Usage: "print it as a file of this `FORMAT`: kubernetes, properties, yaml, env or json"},
+		&cli.StringFlag{Name: "as", Usage: "print the secret as a file in this `FORMAT`: kubernetes, properties, yaml, env or json"},
 		&cli.StringFlag{Name: "name", DefaultText: "the end of the path", Usage: "`NAME` of the Secret in Kubernetes, with --as kubernetes"},
 		&cli.StringFlag{Name: "to", Usage: "write each key into a file of this `DIRECTORY`, which only you can read"},
 	}
@@ -68,7 +68,7 @@ func valuesFromArgs(c *cli.Context) (secret.Values, error) {
 	}
 	for key, value := range more {
 		if _, twice := values[key]; twice {
-			return nil, usageErrorf("the key %q is given in %s, too", key, from)
+			return nil, usageErrorf("the key %q is also set in %s", key, from)
 		}
 		values[key] = value
 	}
@@ -81,7 +81,7 @@ func valuesFromArgs(c *cli.Context) (secret.Values, error) {
 // consumedStdin is a standard input that was already read.
 type consumedStdin struct{}
 
-func (consumedStdin) Read([]byte) (int, error) { return 0, errors.New("--from - has read it") }
+func (consumedStdin) Read([]byte) (int, error) { return 0, errors.New("already consumed by --from -") }
 
 // printSecretAsFile prints a secret in the format --as.
 func printSecretAsFile(c *cli.Context, values secret.Values) error {
@@ -100,7 +100,7 @@ func printSecretAsFile(c *cli.Context, values secret.Values) error {
 	}
 	file, err := write(values)
 	if err != nil {
-		return hintedError{usageErrorf("%w", err), "'spikectl secret get PATH --to DIRECTORY' writes each value into a file of its own; --name names a Secret of Kubernetes"}
+		return hintedError{usageErrorf("%w", err), "'spikectl secret get PATH --to DIRECTORY' writes each value into a file of its own; --name names a Kubernetes Secret"}
 	}
 	_, err = c.App.Writer.Write(file)
 	return err
@@ -128,7 +128,7 @@ func writeSecretToDir(c *cli.Context, dir string, values secret.Values) error {
 
 func checkFileName(key string) error {
 	if key == "." || !filepath.IsLocal(key) || filepath.Base(key) != key {
-		return usageErrorf("the key %q cannot be the name of a file", key)
+		return usageErrorf("the key %q is not a valid file name", key)
 	}
 	return nil
 }

@@ -12,15 +12,15 @@ import (
 )
 
 func clusterCommand() *cli.Command {
-	return &cli.Command{Name: "cluster", Usage: "the cluster as a whole: its members and settings (changes take the role superuser)", Subcommands: append(append(memberCommands(), offlineCommands()...), []*cli.Command{
-		{Name: "settings", Usage: "what holds for all peers", Subcommands: []*cli.Command{
+	return &cli.Command{Name: "cluster", Usage: "manage the cluster's members and settings (changes require the role superuser)", Subcommands: append(append(memberCommands(), offlineCommands()...), []*cli.Command{
+		{Name: "settings", Usage: "show or change cluster-wide settings", Subcommands: []*cli.Command{
 			{Name: "get", Usage: "show the settings", ArgsUsage: "", Action: withClient(getSettings)},
 			{Name: "set", Usage: "change settings, as superuser", ArgsUsage: "NAME=VALUE...",
 				Description: `The settings:
 
 max_versions       versions kept of secrets that are created from now on, 1 to 1000
-state_limit_bytes  over which writes that make the state grow are refused; every peer needs the memory
-wire_recovery      on or off: recovery shares in the clear on the SPIKE wire
+state_limit_bytes  state size above which writes that add data are refused; every peer needs this much memory
+wire_recovery      on or off: allow unencrypted recovery shares in the SPIKE API
 index_reads        on or off: reads that are at least as new as a token instead of linearizable`,
 				Action: withClient(setSettings)},
 		}},
@@ -79,7 +79,7 @@ func parseSettings(pairs []string) (q types.SettingsRequest, err error) {
 	for _, pair := range pairs {
 		name, value, ok := strings.Cut(pair, "=")
 		if !ok {
-			return q, usageErrorf("%q is not a setting written NAME=VALUE", pair)
+			return q, usageErrorf("%q is not a setting in the form NAME=VALUE", pair)
 		}
 		if given[name] {
 			return q, usageErrorf("the setting %s is given twice", name)
@@ -89,19 +89,19 @@ func parseSettings(pairs []string) (q types.SettingsRequest, err error) {
 		case "max_versions":
 			n, err := strconv.ParseUint(value, 10, 32)
 			if err != nil || n == 0 {
-				return q, usageErrorf("max_versions is a number from 1 to 1000")
+				return q, usageErrorf("max_versions must be a number from 1 to 1000")
 			}
 			versions := uint32(n)
 			q.MaxVersions = &versions
 		case "state_limit_bytes":
 			n, err := strconv.ParseUint(value, 10, 63)
 			if err != nil {
-				return q, usageErrorf("state_limit_bytes is a number of bytes")
+				return q, usageErrorf("state_limit_bytes must be a number of bytes")
 			}
 			q.StateLimitBytes = &n
 		case "wire_recovery", "index_reads":
 			if value != "on" && value != "off" {
-				return q, usageErrorf("%s is on or off", name)
+				return q, usageErrorf("%s must be on or off", name)
 			}
 			on := value == "on"
 			if name == "index_reads" {
@@ -110,7 +110,7 @@ func parseSettings(pairs []string) (q types.SettingsRequest, err error) {
 				q.SpikeRecovery = &on
 			}
 		default:
-			return q, usageErrorf("there is no setting %q; they are max_versions, state_limit_bytes, wire_recovery and index_reads", name)
+			return q, usageErrorf("unknown setting %q; the settings are max_versions, state_limit_bytes, wire_recovery and index_reads", name)
 		}
 	}
 	return q, nil

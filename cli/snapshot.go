@@ -32,35 +32,35 @@ func snapshotCommand() *cli.Command {
 	}
 	reading := append(append(archive[:2:2], shareFlags()...),
 		incarnation,
-		&cli.StringFlag{Name: "at", Usage: "`INDEX|TIME` to go back to, the time as 2026-01-31T15:04:05Z (default: the newest)"},
+		&cli.StringFlag{Name: "at", Usage: "`INDEX|TIME` to restore to; write a time as 2026-01-31T15:04:05Z (default: the newest)"},
 	)
 	restore := append(append(liveRestoreFlags(), archiveFlag(false)), reading[1:]...) // optional with --live
 	restore = append(restore,
-		&cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` to make"},
+		&cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` to create"},
 		&cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "audit `DIRECTORY` (default: audit in the data directory)"},
-		&cli.StringFlag{Name: "id", Usage: "`ID` of the peer that begins"},
-		&cli.StringFlag{Name: "peer-address", Usage: "`HOST:PORT` of its peer link"},
-		&cli.BoolFlag{Name: "rehearsal", Usage: "make a cluster for a test, which never writes to an archive"},
+		&cli.StringFlag{Name: "id", Usage: "`ID` of the first peer of the restored cluster"},
+		&cli.StringFlag{Name: "peer-address", Usage: "`HOST:PORT` at which other peers reach that peer"},
+		&cli.BoolFlag{Name: "rehearsal", Usage: "restore into a test cluster, which never writes to an archive"},
 		yesFlag())
 	retention := append(reading[:len(reading)-2:len(reading)-2],
-		&cli.IntFlag{Name: "newest", Value: snapshot.DefaultRetention.Minimum, Usage: "`NUMBER` of newest snapshots that stay whatever their age"},
-		&cli.IntFlag{Name: "hourly", Value: snapshot.DefaultRetention.Hourly, Usage: "`NUMBER` of hours of which the newest snapshot stays"},
-		&cli.IntFlag{Name: "daily", Value: snapshot.DefaultRetention.Daily, Usage: "`NUMBER` of days"},
-		&cli.IntFlag{Name: "weekly", Value: snapshot.DefaultRetention.Weekly, Usage: "`NUMBER` of weeks"},
-		&cli.IntFlag{Name: "monthly", Value: snapshot.DefaultRetention.Monthly, Usage: "`NUMBER` of months"},
-		&cli.BoolFlag{Name: "dry-run", Usage: "say what would be deleted, and delete nothing"},
+		&cli.IntFlag{Name: "newest", Value: snapshot.DefaultRetention.Minimum, Usage: "`NUMBER` of newest snapshots to keep regardless of age"},
+		&cli.IntFlag{Name: "hourly", Value: snapshot.DefaultRetention.Hourly, Usage: "`NUMBER` of hourly snapshots to keep"},
+		&cli.IntFlag{Name: "daily", Value: snapshot.DefaultRetention.Daily, Usage: "`NUMBER` of daily snapshots to keep"},
+		&cli.IntFlag{Name: "weekly", Value: snapshot.DefaultRetention.Weekly, Usage: "`NUMBER` of weekly snapshots to keep"},
+		&cli.IntFlag{Name: "monthly", Value: snapshot.DefaultRetention.Monthly, Usage: "`NUMBER` of monthly snapshots to keep"},
+		&cli.BoolFlag{Name: "dry-run", Usage: "show what would be deleted, without deleting anything"},
 		yesFlag())
-	return &cli.Command{Name: "snapshot", Usage: "archives in a directory, bucket or file: list, show, verify, restore without a cluster; save, drill, schedule with one", Subcommands: append(snapshotMaintenanceCommands(), []*cli.Command{
-		{Name: "show", Usage: "say all that is known of a snapshot or segment, and where it stands; no keys are needed", ArgsUsage: "NAME|INDEX", Flags: append(archive[:2:2], incarnation), Action: showSnapshot},
-		{Name: "list", Usage: "list the snapshots, and how far the log goes on from each", Flags: archive, Action: listSnapshots},
-		{Name: "verify", Usage: "read everything: authentic, without a gap, each record decrypted", Flags: reading, Action: verifyArchive,
-			Description: "Exit status 2 says that something is wrong with the archive."},
-		{Name: "probe", Usage: "find out what the store of a bucket does, and what the credentials may do there", Flags: archive[:1], Action: probeArchive,
+	return &cli.Command{Name: "snapshot", Usage: "manage backup archives; save, drill and schedule require a running cluster", Subcommands: append(snapshotMaintenanceCommands(), []*cli.Command{
+		{Name: "show", Usage: "show the details of a snapshot or log segment; no keys are needed", ArgsUsage: "NAME|INDEX", Flags: append(archive[:2:2], incarnation), Action: showSnapshot},
+		{Name: "list", Usage: "list the snapshots, and how far the archived log extends after each", Flags: archive, Action: listSnapshots},
+		{Name: "verify", Usage: "verify that an archive is authentic, has no gaps, and can be decrypted", Flags: reading, Action: verifyArchive,
+			Description: "Exit status 2 means that something is wrong with the archive."},
+		{Name: "probe", Usage: "test which S3 features the archive's bucket supports, and what the credentials allow", Flags: archive[:1], Action: probeArchive,
 			Description: "It creates a few small objects below probe/, and deletes them if it may."},
-		{Name: "prune", Usage: "delete what the retention does not want, after verifying what stays", Flags: retention, Action: pruneArchive,
+		{Name: "prune", Usage: "delete archive objects outside the retention policy, after verifying those that are kept", Flags: retention, Action: pruneArchive,
 			Description: "The newest snapshot, and the log after it, are verified first, all of it; nothing is deleted if that fails. What stays still leads to every\n" +
 				"index from its oldest snapshot on. Objects that the store's own retention keeps are counted, and stay."},
-		{Name: "restore", Usage: "make the first peer of a new cluster from an archive, or take a running cluster back (--live)", Flags: restore, Action: restoreAction,
+		{Name: "restore", Usage: "restore an archive into the first peer of a new cluster, or roll back a running cluster (--live)", Flags: restore, Action: restoreAction,
 			Description: restoreDescription},
 	}...)}
 }
@@ -72,9 +72,9 @@ func archiveFlag(required bool) cli.Flag {
 // shareFlags returns the flags for the recovery shares that open an archive.
 func shareFlags() []cli.Flag {
 	return []cli.Flag{
-		&cli.StringSliceFlag{Name: "share", Aliases: []string{"s"}, Usage: "`FILE` of a recovery share; as many as the share set needs"},
+		&cli.StringSliceFlag{Name: "share", Aliases: []string{"s"}, Usage: "`FILE` of a recovery share; repeat until the threshold is reached"},
 		&cli.StringSliceFlag{Name: "identity", Aliases: []string{"i"}, Usage: "`FILE` of the private key that a share is encrypted to; may be repeated"},
-		passphraseFileFlag("one line for each share that is encrypted to one"),
+		passphraseFileFlag("one line for each share that is encrypted with a passphrase"),
 	}
 }
 
@@ -95,7 +95,7 @@ func readOptionsFromFlags(c *cli.Context, flag string) (r backup.ReadOptions, er
 	if id := c.String(flag); id != "" {
 		b, err := hex.DecodeString(id)
 		if err != nil || len(b) != 16 {
-			return r, usageErrorf("--%s: %q is not the id of a cluster, 32 hexadecimal digits", flag, id)
+			return r, usageErrorf("--%s: %q is not a cluster ID; expected 32 hexadecimal digits", flag, id)
 		}
 		r.Cluster = [16]byte(b)
 	}
@@ -182,7 +182,7 @@ func addSharesAndProgress(c *cli.Context, r *backup.ReadOptions) (err error) {
 		return err
 	}
 	if len(r.Shares) == 0 {
-		return usageErrorf("recovery shares open the archive: give enough of them with --share")
+		return usageErrorf("recovery shares are required to decrypt the archive: pass each with --share")
 	}
 	// Anybody who can add objects could make another cluster appear in the archive. The shares say which
 	// one is meant.
@@ -265,7 +265,7 @@ func restoreArchive(c *cli.Context) error {
 	}
 	dir := c.String("data-dir")
 	if _, err := os.Stat(filepath.Join(dir, "raft")); err == nil {
-		return usageErrorf("%s holds a peer's data already; a restore makes a new one", dir)
+		return usageErrorf("%s already contains a peer's data; restore into a new directory", dir)
 	}
 	id := c.String("id")
 	var refused error
@@ -273,10 +273,10 @@ func restoreArchive(c *cli.Context) error {
 		Rehearsal: c.Bool("rehearsal"),
 		Confirm: func(found backup.Report) error {
 			clearProgressLine(c)
-			question := "Make " + id + " the beginning of a new cluster? If the one before still runs, " +
+			question := "Make " + id + " the first peer of a new cluster? If the original cluster is still running, " +
 				"there will be two, and both write to the archive; a test needs --rehearsal"
 			if c.Bool("rehearsal") {
-				question = "Make " + id + " the beginning of a rehearsal?"
+				question = "Make " + id + " the first peer of a rehearsal cluster?"
 			}
 			refused = confirmAction(c, fmt.Sprintf("The newest object in the archive is %s old. %s",
 				formatAge(found.NewestObjectTime), question))
@@ -296,7 +296,7 @@ func restoreArchive(c *cli.Context) error {
 		fmt.Fprintf(c.App.ErrWriter, "restored into %s, as incarnation %d. Now: start %s with --peers %s=%s alone; 'spikectl operator restore FILE --identity KEY' with the same shares; then let others join\n",
 			dir, incarnation, c.String("id"), c.String("id"), c.String("peer-address"))
 		if document.Rehearsal {
-			fmt.Fprintln(c.App.ErrWriter, "this is a rehearsal: it never writes to an archive, and needs its own Keepers")
+			fmt.Fprintln(c.App.ErrWriter, "this is a rehearsal cluster: it never writes to an archive, and needs its own Keepers")
 		}
 	})
 }
@@ -319,7 +319,7 @@ func pruneArchive(c *cli.Context) error {
 	verified, err := backup.Verify(c.Context, r)
 	clearProgressLine(c)
 	if err != nil {
-		return markRemote(fmt.Errorf("nothing was deleted, because what would stay does not verify: %w", withArchiveHint(err)))
+		return markRemote(fmt.Errorf("nothing was deleted, because the objects to keep failed verification: %w", withArchiveHint(err)))
 	}
 	list := verified.Objects
 	keep, drop, err := r.Archive.Retain(c.Context, list, policy, map[string]bool{verified.SnapshotName: true})
@@ -344,9 +344,9 @@ func pruneArchive(c *cli.Context) error {
 		fmt.Fprintf(w, "verified: %s\n", report.Verified)
 		switch {
 		case c.Bool("dry-run"):
-			fmt.Fprintf(w, "%s would stay, %s would go\n", pluralize(report.Kept, "object"), pluralize(len(drop), "object"))
+			fmt.Fprintf(w, "%s would be kept, %s would be deleted\n", pluralize(report.Kept, "object"), pluralize(len(drop), "object"))
 		default:
-			fmt.Fprintf(w, "%s stay, %s deleted, %s kept by the store's retention\n", pluralize(report.Kept, "object"), pluralize(report.Deleted, "object"), pluralize(report.Retained, "object"))
+			fmt.Fprintf(w, "%s kept, %s deleted, %s kept by the store's retention\n", pluralize(report.Kept, "object"), pluralize(report.Deleted, "object"), pluralize(report.Retained, "object"))
 		}
 	})
 }
@@ -363,14 +363,14 @@ func probeArchive(c *cli.Context) error {
 		"versioning": found.Versioning, "objectLock": found.Lock, "clockSeconds": found.ClockSkew.Seconds(), "left": append([]string{}, found.LeftoverObjects...)}
 	return printResult(c, document, func(w io.Writer) {
 		rows := [][]string{{"create objects", string(found.Create)}, {"list them", string(found.List)}, {"read them", string(found.Read)}, {"delete them", string(found.Delete)},
-			{"refuses a second object of a name", string(found.Conditional)}, {"lists show at once what was stored", string(found.ConsistentList)}, {"versioning", string(found.Versioning)},
-			{"object lock by default", string(found.Lock)}, {"its clock is off by", found.ClockSkew.Round(time.Second).String()}}
+			{"conditional writes", string(found.Conditional)}, {"consistent listing after writes", string(found.ConsistentList)}, {"versioning", string(found.Versioning)},
+			{"object lock by default", string(found.Lock)}, {"clock skew", found.ClockSkew.Round(time.Second).String()}}
 		printTable(w, rows...)
 		if found.Conditional == "no" {
-			fmt.Fprintln(c.App.ErrWriter, "add conditional=false to the bucket's address: then a name is looked for before it is written")
+			fmt.Fprintln(c.App.ErrWriter, "add conditional=false to the bucket's URL, so that each object is checked for existence before it is written")
 		}
 		for _, name := range found.LeftoverObjects {
-			fmt.Fprintf(c.App.ErrWriter, "left there: %s\n", name)
+			fmt.Fprintf(c.App.ErrWriter, "probe object left in the bucket: %s\n", name)
 		}
 	})
 }
@@ -383,15 +383,15 @@ func withArchiveHint(err error) error {
 	var fork *snapshot.ForkError
 	switch {
 	case errors.As(err, &fork):
-		return hintedError{err, fmt.Sprintf("find out which one the applications used, and verify or restore it with "+
+		return hintedError{err, fmt.Sprintf("find out which incarnation the applications used, and verify or restore it with "+
 			"--incarnation %d or --incarnation %d; docs/recovery.md says how to end the fork", fork.Older, fork.Newer)}
 	case errors.As(err, &few):
-		return hintedError{fmt.Errorf("%d of the %d recovery shares that open the archive were given", few.Good, few.Needed),
-			"give the files of different shares of the cluster's present share set, each with its own --share, and the keys that they are encrypted to with --identity"}
+		return hintedError{fmt.Errorf("%d of the %d recovery shares needed to decrypt the archive were given", few.Good, few.Needed),
+			"pass different shares of the cluster's current share set, each with its own --share, and their private keys with --identity"}
 	case errors.As(err, &gap):
-		return hintedError{err, fmt.Sprintf("'--at %d' goes as far as the log does; 'spikectl snapshot list --archive URL' shows the snapshots from which it goes on", gap.Have)}
+		return hintedError{err, fmt.Sprintf("'--at %d' stops before the gap in the log; 'spikectl snapshot list --archive URL' shows the snapshots after the gap", gap.Have)}
 	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrHeaderMismatch):
-		return hintedError{err, "go back to before that object with --at ('spikectl snapshot list --archive URL'), or restore it from a copy of the bucket; a running cluster makes a new beginning with 'spikectl snapshot save'"}
+		return hintedError{err, "choose a point before that object with --at ('spikectl snapshot list --archive URL'), or restore it from a copy of the bucket; a running cluster can write a fresh snapshot with 'spikectl snapshot save'"}
 	case errors.Is(err, snapshot.ErrNoSnapshot), errors.Is(err, snapshot.ErrNoKeyring):
 		return hintedError{err, "check --archive, its prefix, and --incarnation: 'spikectl snapshot list --archive URL' shows what is there"}
 	}

@@ -18,7 +18,7 @@ import (
 func liveRestoreFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.BoolFlag{Name: "live", Usage: "restore into the running cluster, from the archive that its peers are configured with (role superuser)"},
-		&cli.StringFlag{Name: "confirm", Usage: "with --live: `CODE` of the plan that is to be carried out"},
+		&cli.StringFlag{Name: "confirm", Usage: "with --live: `CODE` of the restore plan to execute"},
 		&cli.StringFlag{Name: "path", Usage: "with --live: restore only the secret at `PATH`, as a new version"},
 		&cli.StringFlag{Name: "prefix", Usage: "with --live: restore only the secrets whose paths begin with `PREFIX`"},
 	}
@@ -56,14 +56,14 @@ func restoreAction(c *cli.Context) error {
 	if c.Bool("live") {
 		for _, name := range []string{"archive", "cluster", "share", "identity", "data-dir", "audit-dir", "id", "peer-address", "rehearsal"} {
 			if c.IsSet(name) && !isSetOnlyByEnv(c, name) {
-				return usageErrorf("--%s is not for --live: the peers read their own archive, with their own keys", name)
+				return usageErrorf("--%s cannot be combined with --live: the peers read their own archive, with their own keys", name)
 			}
 		}
 		return withConnection(connectWithoutTimeout, restoreLive)(c)
 	}
 	for _, name := range []string{"confirm", "path", "prefix"} {
 		if c.IsSet(name) {
-			return usageErrorf("--%s is for --live", name)
+			return usageErrorf("--%s requires --live", name)
 		}
 	}
 	for _, name := range []string{"archive", "data-dir", "id", "peer-address"} {
@@ -97,7 +97,7 @@ func restoreLive(c *cli.Context, dial dialer) error {
 	if c.IsSet("path") || c.IsSet("prefix") {
 		q.Only = &types.Selection{Path: c.String("path"), Prefix: c.String("prefix")}
 		if c.IsSet("path") && c.IsSet("prefix") || *q.Only == (types.Selection{}) {
-			return usageErrorf("give either --path or --prefix, and not an empty one")
+			return usageErrorf("specify either --path or --prefix, with a non-empty value")
 		}
 	}
 	cl, ctx, err := dial()
@@ -116,9 +116,9 @@ func restoreLive(c *cli.Context, dial dialer) error {
 		}
 		printRestorePlan(w, plan)
 		if plan.RestoredAt == 0 {
-			fmt.Fprintf(c.App.ErrWriter, "nothing was changed. To do it: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
+			fmt.Fprintf(c.App.ErrWriter, "nothing was changed. To restore: 'spikectl snapshot restore --live --confirm %s'\n", plan.Code)
 		} else {
-			fmt.Fprintf(c.App.ErrWriter, "restored at index %d; what is under older keys is re-encrypted now ('spikectl key status')\n", plan.RestoredAt)
+			fmt.Fprintf(c.App.ErrWriter, "restored at index %d; records under older keys are now being re-encrypted ('spikectl key status')\n", plan.RestoredAt)
 		}
 	})
 }
@@ -164,7 +164,7 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 	if p.NewestChange != nil {
 		newest = ", the newest change of " + formatTime(*p.NewestChange)
 	}
-	fmt.Fprintf(w, "in the place of index %d%s: %s, %s\n", p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
+	fmt.Fprintf(w, "replaces the state at index %d%s: %s, %s\n", p.LiveIndex, newest, pluralize(p.LiveSecrets, "secret"), pluralizeAs(p.LivePolicies, "policy", "policies"))
 	changes := func(what string, r types.RecordChanges, names types.RecordNames) {
 		fmt.Fprintf(w, "  %s: %d appear, %d vanish, %d change\n", what, r.Added, r.Removed, r.Changed)
 		printChangedNames(w, r, names)
@@ -172,7 +172,7 @@ func printRestorePlan(w io.Writer, p types.RestorePlan) {
 	changes("secrets", p.SecretChanges, p.SecretNames)
 	changes("policies", p.PolicyChanges, p.PolicyNames)
 	if p.RestoredAt == 0 {
-		fmt.Fprintf(w, "whatever was changed after index %d is lost with it; it stays in the archive\n", p.Index)
+		fmt.Fprintf(w, "all changes after index %d are rolled back; they remain in the archive\n", p.Index)
 		fmt.Fprintf(w, "code %s\n", p.Code)
 	}
 }
@@ -204,5 +204,5 @@ func printPartialRestore(w, notes io.Writer, p types.RestorePlan) {
 	}
 	fmt.Fprintln(w, "each value becomes a new version; older versions and metadata do not come back")
 	fmt.Fprintf(w, "code %s\n", p.Code)
-	fmt.Fprintf(notes, "nothing was changed. To do it, run the same command with --confirm %s\n", p.Code)
+	fmt.Fprintf(notes, "nothing was changed. To restore, run the same command with --confirm %s\n", p.Code)
 }

@@ -15,27 +15,27 @@ import (
 
 // snapshotMaintenanceCommands returns the commands that ask a cluster to work on its archive.
 func snapshotMaintenanceCommands() []*cli.Command {
-	timeout := &cli.DurationFlag{Name: "wait", Value: time.Hour, Usage: "`DURATION` to wait until it is done"}
+	timeout := &cli.DurationFlag{Name: "wait", Value: time.Hour, Usage: "maximum `DURATION` to wait for completion"}
 	return []*cli.Command{
-		{Name: "save", Usage: "have the cluster put a snapshot into its archive now, or save one into a file (role superuser)",
-			Description: "With --out any unsealed peer writes a single-file archive, as encrypted as any: list, show, verify and restore take it\n" +
-				"with --archive FILE.tar. It appears whole or not at all, readable by you alone (mode 0600).",
+		{Name: "save", Usage: "save a snapshot to the cluster's archive now, or to a file (role superuser)",
+			Description: "With --out any unsealed peer writes a single-file archive, encrypted like any other: list, show, verify and restore read it\n" +
+				"with --archive FILE.tar. The file is written atomically, and only you can read it (mode 0600).",
 			Flags: []cli.Flag{&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Usage: "`FILE.tar` to save into"}, timeout}, Action: withConnection(connectWithoutTimeout, saveSnapshot)},
-		{Name: "drill", Usage: "have a peer prove that the archive can be restored, on record (role superuser)",
+		{Name: "drill", Usage: "run a test restore of the archive on a peer, and record the result (role superuser)",
 			Description: "The newest state is restored into the memory of the peer that is asked, every record decrypted, and all of it thrown away.\n" +
-				"Exit status 2 says that it failed, and why.",
+				"Exit status 2 means that it failed, and why.",
 			Flags: []cli.Flag{timeout}, Action: withConnection(connectWithoutTimeout, drillArchive)},
-		{Name: "schedule", Usage: "show how the cluster cares for its archive, or change it (changes take the role superuser)",
-			Description: "Counts say of how many hours, days, weeks and months that have any the newest snapshot stays, and how many of the newest ones.\n" +
-				"As long as all are 0 everything stays. The leader prunes after each drill that succeeded, if the store lets it.",
+		{Name: "schedule", Usage: "show or change the schedule of snapshots, restore drills and retention (changes require the role superuser)",
+			Description: "The counts keep the newest snapshots, and the newest one of each of the last hours, days, weeks and months that have any.\n" +
+				"If all counts are 0, everything is kept. The leader prunes after each successful drill, if the storage backend allows it.",
 			Flags: []cli.Flag{
-				&cli.DurationFlag{Name: "snapshots", Usage: "`DURATION` after which a snapshot has a successor; 0: what each peer has in --archive-snapshot-every"},
-				&cli.DurationFlag{Name: "drills", Usage: "`DURATION` between two drills; 0: none"},
-				&cli.UintFlag{Name: "keep-newest", Usage: "`NUMBER` of newest snapshots that stay whatever their age"},
-				&cli.UintFlag{Name: "keep-hourly", Usage: "`NUMBER` of hours"},
-				&cli.UintFlag{Name: "keep-daily", Usage: "`NUMBER` of days"},
-				&cli.UintFlag{Name: "keep-weekly", Usage: "`NUMBER` of weeks"},
-				&cli.UintFlag{Name: "keep-monthly", Usage: "`NUMBER` of months"},
+				&cli.DurationFlag{Name: "snapshots", Usage: "`DURATION` between two snapshots; 0: use each peer's --archive-snapshot-every"},
+				&cli.DurationFlag{Name: "drills", Usage: "`DURATION` between two restore drills; 0: no drills"},
+				&cli.UintFlag{Name: "keep-newest", Usage: "`NUMBER` of newest snapshots to keep regardless of age"},
+				&cli.UintFlag{Name: "keep-hourly", Usage: "`NUMBER` of hourly snapshots to keep"},
+				&cli.UintFlag{Name: "keep-daily", Usage: "`NUMBER` of daily snapshots to keep"},
+				&cli.UintFlag{Name: "keep-weekly", Usage: "`NUMBER` of weekly snapshots to keep"},
+				&cli.UintFlag{Name: "keep-monthly", Usage: "`NUMBER` of monthly snapshots to keep"},
 			}, Action: withClient(scheduleSnapshots)},
 	}
 }
@@ -75,7 +75,7 @@ type exportResult struct {
 
 func exportSnapshot(c *cli.Context, dial dialer) (err error) {
 	if c.String("out") == "" {
-		return usageErrorf("--out is empty; name the file")
+		return usageErrorf("--out must not be empty; specify a file name")
 	}
 	cl, ctx, err := dial()
 	if err != nil {
@@ -109,9 +109,9 @@ func exportSnapshot(c *cli.Context, dial dialer) (err error) {
 	n, err := io.Copy(output, in)
 	switch {
 	case output.err != nil:
-		return markLocal(fmt.Errorf("writing: %w", output.err))
+		return markLocal(fmt.Errorf("writing the output: %w", output.err))
 	case err == nil && n != size:
-		return markRemote(fmt.Errorf("%d bytes came instead of %d; nothing was kept", n, size))
+		return markRemote(fmt.Errorf("received %d bytes instead of %d; the file was not saved", n, size))
 	}
 	return err
 }
@@ -124,11 +124,11 @@ func withArchiveJobHint(err error) error {
 	}
 	switch e.Reason {
 	case "no_archive":
-		return hintedError{err, "'spikectl snapshot save --out FILE.tar' needs none"}
+		return hintedError{err, "'spikectl snapshot save --out FILE.tar' works without an archive"}
 	case "under_way":
-		return hintedError{err, "'spikectl snapshot schedule' shows what it came to"}
+		return hintedError{err, "'spikectl snapshot schedule' shows the result when the job has finished"}
 	case "archive_forbidden", "archive_failed":
-		return hintedError{err, "'spikectl status' shows how shipping stands; for a bucket, 'spikectl snapshot probe --archive URL' shows what the store allows"}
+		return hintedError{err, "'spikectl status' shows the state of archiving; for a bucket, 'spikectl snapshot probe --archive URL' shows what the store allows"}
 	}
 	return withRoleHint(err, "superuser")
 }
@@ -156,7 +156,7 @@ func drillArchive(c *cli.Context, dial dialer) error {
 	}
 	if !drill.OK {
 		return hintedError{markRemote(errors.New("the archive could not be restored: " + drill.Reason)),
-			"find out who changed the store, and have a new beginning made: 'spikectl snapshot save', then drill again. Do not prune until that succeeds"}
+			"find out what changed the archive, write a fresh snapshot with 'spikectl snapshot save', then drill again. Do not prune until that succeeds"}
 	}
 	return nil
 }
@@ -203,7 +203,7 @@ func scheduleFromFlags(c *cli.Context) (q types.SettingsRequest, err error) {
 		case !c.IsSet(name):
 			return nil, nil
 		case d < 0 || d%time.Second != 0:
-			return nil, usageErrorf("--%s is a number of whole seconds, like 1h or 90s; 0 turns it off", name)
+			return nil, usageErrorf("--%s must be a duration in whole seconds, such as 1h or 90s; 0 turns it off", name)
 		}
 		n := uint64(d / time.Second)
 		return &n, nil
@@ -281,19 +281,19 @@ func formatLastDrill(list []types.DrillResponse) string {
 
 func formatRetention(r types.Retention) string {
 	if r == (types.Retention{}) {
-		return "everything stays"
+		return "everything is kept"
 	}
 	return fmt.Sprintf("%d newest, %d hourly, %d daily, %d weekly, %d monthly; after each drill that succeeds", max(r.Minimum, 1), r.Hourly, r.Daily, r.Weekly, r.Monthly)
 }
 
 func formatPruneResult(p types.PruneResult) string {
-	text := fmt.Sprintf("%s: %s deleted, %d stay", formatTime(p.Time), pluralize(p.Deleted, "object"), p.Kept)
+	text := fmt.Sprintf("%s: %s deleted, %d kept", formatTime(p.Time), pluralize(p.Deleted, "object"), p.Kept)
 	if p.Retained > 0 {
 		text += fmt.Sprintf(", %d more kept by the store's retention", p.Retained)
 	}
 	switch {
 	case p.Forbidden:
-		text += "; the store lets the peers delete nothing: prune with another identity ('spikectl snapshot prune --archive URL')"
+		text += "; the storage backend does not allow the peers to delete: prune with another identity ('spikectl snapshot prune --archive URL')"
 	case p.Error != "":
 		text += "; FAILED: " + p.Error
 	}

@@ -126,16 +126,16 @@ func findArchiveObject(list []snapshot.ObjectInfo, what string, incarnation uint
 			found = i
 		case !byIndex && strings.HasSuffix(i.Name, "/"+what):
 			if found.Name != "" {
-				return found, usageErrorf("several objects are called so; give the whole name, as %s", i.Name)
+				return found, usageErrorf("several objects have that name; specify the full name, such as %s", i.Name)
 			}
 			found = i
 		}
 	}
 	switch {
 	case found.Name == "":
-		return found, markRemote(hintedError{fmt.Errorf("%w: nothing in the archive is %q, or has that index", snapshot.ErrNotFound, what), "'spikectl snapshot list --archive URL' shows the snapshots, and how far the log goes on from each"})
+		return found, markRemote(hintedError{fmt.Errorf("%w: no object in the archive has the name or index %q", snapshot.ErrNotFound, what), "'spikectl snapshot list --archive URL' lists the snapshots, and how far the archived log extends after each"})
 	case byIndex && len(clusters) > 1:
-		return found, usageErrorf("the archive holds more than one cluster: name the one that is meant with --cluster")
+		return found, usageErrorf("the archive holds more than one cluster: select one with --cluster")
 	}
 	return found, nil
 }

@@ -25,7 +25,7 @@ func spireCommand() *cli.Command {
 				&cli.StringFlag{Name: "parent", Usage: "SPIFFE `ID` of the node, such as spiffe://spike.ist/host/{name}"},
 				&cli.StringSliceFlag{Name: "selector", Value: cli.NewStringSlice("systemd:id:spike-{kind}@{name}.service"), Usage: "`SELECTOR` of a peer or Keeper; all given ones must match"},
 				&cli.StringSliceFlag{Name: "dns", Usage: "DNS `NAME` in the certificates of peers, which clients without SPIFFE compare with the address: {name}.example.org"},
-				&cli.BoolFlag{Name: "create", Usage: "run the commands; entries that exist stay as they are"},
+				&cli.BoolFlag{Name: "create", Usage: "run the commands; existing entries are left unchanged"},
 				&cli.StringFlag{Name: "server-socket", Usage: "`PATH` of the SPIRE server's socket"},
 			}, Action: spireEntries},
 	}}
@@ -66,7 +66,7 @@ func spireEntries(c *cli.Context) error {
 func spireEntryCommands(c *cli.Context) (commands [][]string, err error) {
 	peers, keepers, roles := splitCommaList(c.StringSlice("peer")), splitCommaList(c.StringSlice("keeper")), c.StringSlice("role")
 	if len(peers)+len(keepers)+len(roles) == 0 {
-		return nil, usageErrorf("nothing to register: name --peer, --keeper or --role")
+		return nil, usageErrorf("nothing to register: specify --peer, --keeper or --role")
 	}
 	if c.String("parent") == "" {
 		return nil, usageErrorf("--parent is missing: the SPIFFE id of the node, as 'spire-server agent list' shows it")

@@ -17,9 +17,9 @@ import (
 
 func statusCommand() *cli.Command {
 	return &cli.Command{Name: "status", Usage: "show the whole cluster at a glance", Flags: []cli.Flag{
-		&cli.BoolFlag{Name: "watch", Aliases: []string{"w"}, Usage: "look again and again, until interrupted; with --format json each look is one line"},
-		&cli.DurationFlag{Name: "interval", Value: 2 * time.Second, Usage: "`DURATION` between two looks of --watch"},
-		waitFlag("every peer serves"),
+		&cli.BoolFlag{Name: "watch", Aliases: []string{"w"}, Usage: "refresh the status until interrupted; with --format json each update is one line"},
+		&cli.DurationFlag{Name: "interval", Value: 2 * time.Second, Usage: "`DURATION` between two updates of --watch"},
+		waitFlag("every peer is ready"),
 	}, Description: "Exit status 0: the cluster serves, or with --wait every peer does. 2: it does not.",
 		Action: func(c *cli.Context) error {
 			if c.Bool("watch") {
@@ -34,7 +34,7 @@ func showStatus(c *cli.Context, dial dialer) error {
 		return err
 	}
 	if c.IsSet("interval") {
-		return usageErrorf("--interval goes with --watch")
+		return usageErrorf("--interval requires --watch")
 	}
 	if !c.IsSet("timeout") { // users who ask for the status do not want to wait long for an error
 		if err := c.Set("timeout", statusTimeout); err != nil {
@@ -97,13 +97,13 @@ func notServingReason(s types.Status) string {
 	removed := func(p types.PeerStatus) bool { return p.ID == s.RespondingPeer && p.State == "removed" }
 	switch {
 	case slices.ContainsFunc(s.Peers, removed):
-		return s.RespondingPeer + " was removed from the cluster: stop it, or ask another"
+		return s.RespondingPeer + " was removed from the cluster: stop it, or query another peer"
 	case s.ClusterID == "" && slices.ContainsFunc(s.Peers, func(p types.PeerStatus) bool { return p.State == "leader" }):
-		return s.RespondingPeer + " takes no part in it, and the reason stands below; ask another peer"
+		return s.RespondingPeer + " is not part of the cluster, for the reason shown below; query another peer"
 	case s.ClusterID == "":
-		return "being formed: all peers must be up for that"
+		return "being formed: all initial peers must be up"
 	case !s.Initialized && hasAlarm(s, "cluster-in-archive"):
-		return "new and empty, and perhaps to be restored: see the alarm before any 'spikectl bootstrap'"
+		return "new and empty, and may need a restore: read the alarm before running 'spikectl bootstrap'"
 	case !s.Initialized:
 		return "waiting for its root key: run 'spikectl bootstrap'"
 	case s.Sealed:
@@ -132,7 +132,7 @@ func formatArchiveStatus(peers []types.PeerStatus) (text string) {
 			return "REHEARSAL: this cluster never writes to it"
 		case !a.Active:
 			if text == "" {
-				text = "nothing is shipped into it now; a leader begins once it has its keys"
+				text = "not being written; the leader starts archiving once it is unsealed"
 			}
 		default:
 			text = "has everything"
@@ -140,7 +140,7 @@ func formatArchiveStatus(peers []types.PeerStatus) (text string) {
 				text = fmt.Sprintf("lacks the last %.1f s", a.LagSeconds)
 			}
 			if a.SupersededBy != 0 {
-				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to it; of this one it %s", a.SupersededBy, text)
+				text = fmt.Sprintf("SUPERSEDED: incarnation %d wrote to the archive; of this incarnation it %s", a.SupersededBy, text)
 			}
 			if a.SnapshotIndex > 0 {
 				text += ", newest snapshot " + formatTime(a.SnapshotTime)
@@ -187,7 +187,7 @@ func formatDrillStatus(s types.Status) string {
 	}
 	for _, p := range s.Peers {
 		if p.Archive != nil && p.Archive.LastPrune != nil && p.Archive.LastPrune.Forbidden {
-			text += "; the store lets the peers delete nothing, so something else must delete old snapshots"
+			text += "; the storage backend does not allow the peers to delete, so something else must delete old snapshots"
 		}
 	}
 	return text
@@ -323,10 +323,10 @@ func noLeaderAdvice(s types.Status) string {
 		}
 	}
 	if up >= voters/2+1 {
-		return fmt.Sprintf("%d of %d voters answer, which is enough: they elect a leader within seconds, or cannot reach each other at their peer ports", up, voters)
+		return fmt.Sprintf("%d of %d voters respond, which is a quorum: a leader is elected within seconds, unless they cannot reach each other's peer ports", up, voters)
 	}
-	return fmt.Sprintf("%d of %d voters answer, and %d must: start %s with the same settings and data directories as before, or mend the network between the peers. Nothing is lost by that.\n"+
-		"Only when those disks are permanently lost: 'spikectl cluster recover' goes on from one peer, and discards what the others had acknowledged beyond it",
+	return fmt.Sprintf("%d of %d voters respond, and %d are needed: start %s with the same settings and data directories as before, or repair the network between the peers. This loses no data.\n"+
+		"Only if those disks are permanently lost: 'spikectl cluster recover' rebuilds the cluster from one peer, and discards newer writes that the others acknowledged",
 		up, voters, voters/2+1, strings.Join(down, ", "))
 }
 

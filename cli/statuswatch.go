@@ -23,7 +23,7 @@ func watchStatus(c *cli.Context, dial dialer) error {
 	}
 	interval := c.Duration("interval")
 	if interval <= 0 {
-		return usageErrorf("--interval %s is not a time to wait", interval)
+		return usageErrorf("--interval %s must be a positive duration", interval)
 	}
 	timeout := c.Duration("timeout")
 	if !c.IsSet("timeout") {
@@ -84,7 +84,7 @@ func drawStatus(c *cli.Context, screen bool, status types.Status) error {
 
 // drawStatusError reports a failed request: on the page, or on standard error.
 func drawStatusError(c *cli.Context, screen bool, why error) error {
-	text := fmt.Sprintf("%s\n\nno peer answers: %v\n", formatTime(time.Now()), why)
+	text := fmt.Sprintf("%s\n\nno peer responds: %v\n", formatTime(time.Now()), why)
 	if screen && c.String("format") == "table" {
 		return markLocal(drawScreen(c.App.Writer, screen, text))
 	}
@@ -123,7 +123,7 @@ func colorizeStatusLine(line string) string {
 	case os.Getenv("NO_COLOR") != "":
 	case strings.HasPrefix(line, "Cluster ") && strings.Contains(line, ": serving"):
 		color = "32"
-	case strings.HasPrefix(line, "Cluster "), strings.HasPrefix(line, "ALARM "), strings.HasPrefix(line, "no peer answers"), strings.Contains(line, " unreachable "):
+	case strings.HasPrefix(line, "Cluster "), strings.HasPrefix(line, "ALARM "), strings.HasPrefix(line, "no peer responds"), strings.Contains(line, " unreachable "):
 		color = "31"
 	}
 	if color == "" {

@@ -76,7 +76,7 @@ func TestWatchStatus(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if strings.HasPrefix(line, "no peer answers: ") {
+		if strings.HasPrefix(line, "no peer responds: ") {
 			break
 		}
 	}

@@ -46,7 +46,7 @@ func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) err
 	}
 	shape := t.cluster.Layout()
 	if shape.Peers < 3 {
-		return errors.New("the cluster in this directory has fewer than 3 peers; the tour kills the leader and goes on")
+		return errors.New("the cluster in this directory has fewer than 3 peers; the demo requires 3, because it kills the leader")
 	}
 	t.report(tourStep{Description: fmt.Sprintf("%d Nexus peers and %d Keepers run, each a process of its own; %s leads",
 		shape.Peers, shape.Keepers, status.Leader), took: time.Since(begin)})
@@ -172,7 +172,7 @@ func (t *tour) killAndRestartAll(ctx context.Context) (s tourStep, err error) {
 	wait.Wait()
 	for i := range t.peers {
 		if p := t.processInfo(peerName(i)); p.State != process.Killed {
-			return s, fmt.Errorf("%s was to be killed and is %s", p.Name, p.State)
+			return s, fmt.Errorf("%s should have been killed, but is %s", p.Name, p.State)
 		}
 	}
 	begin := time.Now()
@@ -248,7 +248,7 @@ func (t *tour) readVersion(ctx context.Context, i, version int, want string) err
 		return fmt.Errorf("a read through %s: %w", peerName(i), err)
 	}
 	if values[tourKey] != want {
-		return fmt.Errorf("%s does not read what was written last", peerName(i))
+		return fmt.Errorf("%s did not return the last written value", peerName(i))
 	}
 	return nil
 }

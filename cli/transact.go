@@ -15,7 +15,7 @@ import (
 )
 
 func transactCommand() *cli.Command {
-	return &cli.Command{Name: "transact", Usage: "put, delete, destroy and purge several secrets at once, or none of them", ArgsUsage: "FILE.json|-",
+	return &cli.Command{Name: "transact", Usage: "put, delete, destroy and purge several secrets in one atomic transaction", ArgsUsage: "FILE.json|-",
 		Description: `The file is what POST /v1/secrets/transact takes; "-" reads standard input:
 
 {"operations": [
@@ -27,7 +27,7 @@ func transactCommand() *cli.Command {
 
 At most 64 operations on as many secrets, with at most 1 MiB of values. "expectedVersion"
 is optional: the current version that the secret must have (0: none).`,
-		Flags:  []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "do not ask before destroying or purging"}},
+		Flags:  []cli.Flag{&cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt for destroying or purging"}},
 		Action: withClient(transact)}
 }
 
@@ -42,7 +42,7 @@ func transact(c *cli.Context, dial dialer) error {
 	for _, o := range request.Operations {
 		if o.Op == "destroy" || o.Op == "purge" {
 			if c.Args().First() == "-" && !c.Bool("yes") { // standard input is used up
-				return usageErrorf("The transaction destroys or purges. This cannot be undone: add --yes to do it")
+				return usageErrorf("The transaction destroys or purges. This cannot be undone: add --yes to confirm")
 			}
 			if err := confirmIrreversible(c, fmt.Sprintf("The transaction would %s %s, among others.", o.Op, o.Path)); err != nil {
 				return err
@@ -95,7 +95,7 @@ func readTransaction(name string, stdin io.Reader) (request types.TransactReques
 	}
 	var refused *secret.Error
 	if errors.As(strictjson.Decode([]byte(text), &request), &refused) {
-		return request, usageErrorf("%s does not have the form of a transaction: %s; see 'spikectl secret transact --help'",
+		return request, usageErrorf("%s is not a valid transaction: %s; see 'spikectl secret transact --help'",
 			what, refused.Message)
 	}
 	if len(request.Operations) == 0 {

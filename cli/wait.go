@@ -18,7 +18,7 @@ const waitRetryInterval = time.Second
 // waitFlag is the flag of a command whose step may take time. The command uses connectForWaitFlag and
 // waited.
 func waitFlag(until string) cli.Flag {
-	return &cli.DurationFlag{Name: "wait", Usage: "try again until " + until + ", for at most this `DURATION`"}
+	return &cli.DurationFlag{Name: "wait", Usage: "retry until " + until + ", for at most this `DURATION`"}
 }
 
 // connectForWaitFlag is connect, or with --wait connectWithoutTimeout, because then --timeout bounds each attempt
@@ -26,7 +26,7 @@ func waitFlag(until string) cli.Flag {
 func connectForWaitFlag(c *cli.Context) (*client.Client, context.Context, func(), error) {
 	switch wait := c.Duration("wait"); {
 	case wait < 0:
-		return nil, nil, nil, usageErrorf("--wait %s is not a time to wait", wait)
+		return nil, nil, nil, usageErrorf("--wait %s must not be negative", wait)
 	case wait > 0:
 		return connectWithoutTimeout(c)
 	}

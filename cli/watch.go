@@ -22,8 +22,8 @@ took effect at once: go on after the last of them.
 
 The peers keep the newest changes only, since they got their keys. When those after
 --after are not kept any more, the exit status is 3: read anew what you need, then
-watch from the index of that answer.`,
-		Flags:  []cli.Flag{&cli.Uint64Flag{Name: "after", DefaultText: "from now on", Usage: "only what happened after this `INDEX`, which an answer of the cluster had; 0: since the beginning"}},
+watch from the index of that response.`,
+		Flags:  []cli.Flag{&cli.Uint64Flag{Name: "after", DefaultText: "from now on", Usage: "show only changes after this `INDEX`, taken from an earlier response; 0: from the beginning"}},
 		Action: withConnection(connectWithoutTimeout, watchSecrets)}
 }
 

@@ -56,18 +56,18 @@ func App(stderr io.Writer) *cli.App {
 			&cli.StringSliceFlag{Name: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT"}, Value: cli.NewStringSlice("spike.ist"),
 				Usage: "trust `DOMAINS` of Nexus peers, operators and workloads"},
 			&cli.StringFlag{Destination: &c.Socket, Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`"},
-			text(&c.SecretPrefix, "prefix", "objects", "`PATH` that begins the names of the gateway's secrets"),
+			text(&c.SecretPrefix, "prefix", "objects", "`PATH` prefix of the gateway's secrets"),
 			text(&c.DataDir, "data-dir", "", "`DIRECTORY` for the audit log, and for the catalogue unless it is in PostgreSQL"),
 			text(&c.Listen, "listen", ":8443", "`ADDRESS` for S3 clients"),
 			text(&c.CertificateFile, "tls-cert", "", "`FILE` with the certificate for S3 clients; read again every minute"),
-			text(&c.KeyFile, "tls-key", "", "`FILE` with its private key"),
+			text(&c.KeyFile, "tls-key", "", "`FILE` with the private key for --tls-cert"),
 			text(&c.Region, "region", "us-east-1", "`REGION` that S3 clients sign for"),
 			text(&c.ControlListen, "control-listen", ":8444", "`ADDRESS` for spikectl object, with mutual TLS"),
 			text(&c.MetricsListen, "metrics-listen", "", "`ADDRESS` for /metrics, /livez and /readyz, in plain HTTP"),
 			&cli.Int64Flag{Destination: &c.BufferMiB, Name: "memory", EnvVars: env("memory"), Value: 192, Usage: "`MIB` of buffers for uploads and repairs"},
 			&cli.Int64Flag{Destination: &c.RepairMiBPerSecond, Name: "repair-budget", EnvVars: env("repair-budget"), Value: 32, Usage: "`MIB` of blobs to repair or move in a second"},
 			&cli.IntFlag{Destination: &c.DailyVerifySamples, Name: "samples", EnvVars: env("samples"), Value: 100, Usage: "`NUMBER` of random blobs whose copies are verified in a day"},
-			&cli.BoolFlag{Destination: &c.Restore, Name: "restore", Usage: "if the catalogue is empty, fill it from the stores, and end the gateways of the previous one"},
+			&cli.BoolFlag{Destination: &c.Restore, Name: "restore", Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that use the previous catalog"},
 			&cli.StringSliceFlag{Name: "abandon", Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores are lost"},
 			&cli.StringFlag{Destination: &c.LogLevel, Name: "log-level", EnvVars: []string{"SPIKE_SYSTEM_LOG_LEVEL"}, Value: "info", Usage: "`LEVEL`: debug, info, warn or error"},
 		},
@@ -93,7 +93,7 @@ func App(stderr io.Writer) *cli.App {
 func (c Config) validate() error {
 	switch {
 	case c.DataDir == "" || c.CertificateFile == "" || c.KeyFile == "":
-		return errors.New("--data-dir, --tls-cert and --tls-key are needed")
+		return errors.New("--data-dir, --tls-cert and --tls-key are required")
 	case strings.Trim(c.SecretPrefix, "/") == "":
 		return errors.New("--prefix must not be empty")
 	case c.BufferMiB < 32 || c.RepairMiBPerSecond < 1:

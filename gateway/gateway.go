@@ -31,7 +31,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
-// finalBackupTimeout is the longest time for saving the catalogue when the gateway stops.
+// finalBackupTimeout is the longest time for saving the catalog when the gateway stops.
 const finalBackupTimeout = 10 * time.Second
 
 // gateway has the parts of one gateway.
@@ -75,7 +75,7 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	if err := durable.MkdirAll(c.DataDir); err != nil {
 		return err
 	}
-	// The audit log locks the directory, so it comes before the catalogue.
+	// The audit log locks the directory, so it comes before the catalog.
 	records, err := audit.Open(audit.Config{Dir: filepath.Join(c.DataDir, "audit"), Peer: g.identity.ID().String(), Now: time.Now})
 	if err != nil {
 		return err
@@ -104,14 +104,14 @@ func (g *gateway) openCatalog(ctx context.Context) (*catalog.Catalog, error) {
 	return catalog.OpenSQLite(ctx, filepath.Join(g.DataDir, "catalogue.db"))
 }
 
-// prepare makes sure that the catalogue is the current one, and brings the stores into use.
+// prepare makes sure that the catalog is the current one, and brings the stores into use.
 func (g *gateway) prepare(ctx context.Context) error {
 	if err := g.backends.Refresh(ctx); err != nil {
 		return err
 	}
 	err := g.backup.Open(ctx)
 	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.Restore {
-		g.log.Info("restoring the catalogue from the stores")
+		g.log.Info("restoring the catalog from the stores")
 		err = errors.Join(g.backup.Restore(ctx, g.AbandonedLocks), g.backends.Refresh(ctx))
 	}
 	if err == nil {
@@ -151,7 +151,7 @@ func (g *gateway) serve(ctx context.Context) error {
 	}
 	parts.Go(func() error {
 		err := g.backup.Run(running)
-		if err != nil { // a change of this catalogue would be lost, so none may be acknowledged any more
+		if err != nil { // a change of this catalog would be lost, so none may be acknowledged any more
 			s3.Close()
 		}
 		return err
@@ -166,7 +166,7 @@ func (g *gateway) serve(ctx context.Context) error {
 	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), finalBackupTimeout)
 	defer cancel()
 	if err := g.backup.Save(last); err != nil {
-		g.log.Error("the backup lacks the last changes; keep the catalogue", "error", err)
+		g.log.Error("the final catalog backup failed; do not delete the catalog", "error", err)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
-// statusRefreshInterval is the greatest age of what metrics and probes say about the catalogue.
+// statusRefreshInterval is the greatest age of what metrics and probes say about the catalog.
 const statusRefreshInterval = 5 * time.Second
 
 // metricsServer is the port for metrics and probes. A scrape reads only memory.
@@ -20,7 +20,7 @@ type metricsServer struct {
 	g      *gateway
 	s3     *s3api.Server
 	server *metrics.Server                // nil without --metrics-listen
-	status atomic.Pointer[objects.Status] // nil while the catalogue does not answer
+	status atomic.Pointer[objects.Status] // nil while the catalog does not answer
 }
 
 func (g *gateway) listenForMetrics(s3 *s3api.Server) (m *metricsServer, err error) {
@@ -61,20 +61,20 @@ func (m *metricsServer) runStatusRefresh(ctx context.Context) {
 
 func (m *metricsServer) checkReady() error {
 	if m.status.Load() == nil {
-		return errors.New("no catalogue")
+		return errors.New("the catalog is unavailable")
 	}
 	return m.g.secrets.CheckFresh()
 }
 
 func (m *metricsServer) collect(sink metrics.Sink) {
 	m.s3.CollectMetrics(sink)
-	sink.BoolGauge("spike_gateway_ready", "Whether the gateway has its catalogue and its secrets.", m.checkReady() == nil)
-	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalogue's backup lacks.", m.g.backup.Lag().Seconds())
+	sink.BoolGauge("spike_gateway_ready", "Whether the gateway has its catalog and its secrets.", m.checkReady() == nil)
+	sink.Gauge("spike_gateway_backup_lag_seconds", "Age of the oldest change that the catalog's backup lacks.", m.g.backup.Lag().Seconds())
 	s := m.status.Load()
 	if s == nil {
 		return
 	}
-	sink.Gauge("spike_gateway_alarms", "Alarms that spikectl object store status shows.", float64(len(s.Alarms)))
+	sink.Gauge("spike_gateway_alarms", "Number of active alarms, as shown by spikectl object store status.", float64(len(s.Alarms)))
 	sink.Gauge("spike_gateway_blobs_due", "Blobs that wait for a repair or a move.", float64(s.PendingRepairs))
 	for _, store := range s.Backends {
 		sink.BoolGauge("spike_gateway_store_good", "Whether the health of a store is good.", store.Health == "good", "store", store.Name)

@@ -76,7 +76,7 @@ func TestStores(t *testing.T) {
 		refused(t, errOf(control.Add(t.Context(), moved)), "conflict")
 		g.declare(moved)
 		await(t, control, "us-1", func(all objects.Status, _ objects.Backend) bool {
-			return strings.Contains(strings.Join(all.Alarms, " "), "on record")
+			return strings.Contains(strings.Join(all.Alarms, " "), "is registered with")
 		})
 		check(t, upload(owner, "photos", "home", body)) // de-1 has lied, so us-1 would be preferred
 		check(t, errOf(control.Add(t.Context(), g.describe("us-1"))))
@@ -137,7 +137,7 @@ func TestStores(t *testing.T) {
 	g.checkResidency(t)
 }
 
-// TestCatalog loses a catalogue, and restores it into PostgreSQL. Each case builds on those before it.
+// TestCatalog loses a catalog, and restores it into PostgreSQL. Each case builds on those before it.
 func TestCatalog(t *testing.T) {
 	t.Parallel()
 	database := testkit.StartPostgres(t)
@@ -164,9 +164,9 @@ func TestCatalog(t *testing.T) {
 		g = w.newGateway("--restore").start(t)
 		refused(t, upload(g.as("owner"), "gone", "a", body), "NoSuchBucket")
 		g.same(t, "photos", "kept", body)
-		previous.ends(t, "has replaced this one")
+		previous.ends(t, "has replaced this catalog")
 		defer w.revoke(t, "database")()
-		previous.refusesToStart(t, "has replaced this one")
+		previous.refusesToStart(t, "has replaced this catalog")
 	})
 
 	t.Run("ACommitWithoutAnAnswerKeepsItsBlobs", func(t *testing.T) {

@@ -23,8 +23,8 @@ func main() {
 	}
 	fmt.Fprintln(os.Stderr, "nexus:", err)
 	if ctx.Err() == nil && node.ShouldSelfRestart(err, time.Since(started)) {
-		fmt.Fprintln(os.Stderr, "nexus: starting itself again")
-		fmt.Fprintln(os.Stderr, "nexus: cannot start itself again:", node.Restart())
+		fmt.Fprintln(os.Stderr, "nexus: restarting")
+		fmt.Fprintln(os.Stderr, "nexus: failed to restart:", node.Restart())
 	}
 	stop()
 	os.Exit(node.ExitStatus(err))

@@ -89,7 +89,7 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	c.Configure(0, func(cfg *node.Config) { cfg.Archive, cfg.RestoreLatest = address, true })
 	c.Start(0)
 	advice := awaitLine(t, c, "cannot say who was first", "status")
-	wantMatch(t, followHint(t, c, advice, "snapshot probe", "URL", address), `refuses a second object of a name +no\n`)
+	wantMatch(t, followHint(t, c, advice, "snapshot probe", "URL", address), `conditional writes +no\n`)
 }
 
 // A value does not decrypt. As the hint says, the status counts a damaged name, but not that value.

@@ -88,7 +88,7 @@ func TestLongHintsAboutABucket(t *testing.T) {
 	spikectl(t, c, "cluster", "settings", "set", "wire_recovery=on")
 	spikectl(t, c, "operator", "recover", "--socket", c.WorkloadSocket(nodetest.RolePath("recover")), "--plaintext", "--out", dir)
 	more := fmt.Sprintf(" --yes --share %s/spike.recovery.1.txt --share %[1]s/spike.recovery.2.txt", dir)
-	followHint(t, c, shown("delete nothing", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)
+	followHint(t, c, shown("does not allow the peers to delete", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)
 
 	// The peer may not store objects: a refused snapshot and the doctor both advise a probe.
 	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
@@ -104,5 +104,5 @@ func TestLongHintsAboutABucket(t *testing.T) {
 
 	// A drill hangs, and a second one is refused.
 	proxy.SetRules(s3server.Rule{Fault: s3server.Hang, Method: "GET", Name: "/snapshot/"})
-	followHint(t, c, shown("what it came to", "snapshot", "drill", "--wait", "2s"), "snapshot schedule")
+	followHint(t, c, shown("shows the result", "snapshot", "drill", "--wait", "2s"), "snapshot schedule")
 }

@@ -51,7 +51,7 @@ func TestLongLossOfEverything(t *testing.T) {
 	ctl := spikectl(t, env)
 	open := []string{"--archive", address, "--share", shares.files[0], "--share", shares.files[2], "--identity", shares.key}
 	t.Log(ctl(append([]string{"snapshot", "verify"}, open...)...))
-	if out := ctl("snapshot", "probe", "--archive", address); !strings.Contains(out, "refuses a second object of a name") {
+	if out := ctl("snapshot", "probe", "--archive", address); !strings.Contains(out, "conditional writes") {
 		t.Errorf("probe: %s", out)
 	}
 	if out := ctl(append([]string{"snapshot", "prune", "--newest", "1", "--hourly", "1", "--daily", "0", "--weekly", "0", "--monthly", "0", "--yes"}, open...)...); strings.Contains(out, " 0 objects deleted") {

@@ -226,7 +226,7 @@ func TestLongMembership(t *testing.T) {
 
 	// One peer dies and is replaced. The command is interrupted and repeated.
 	m.procs["nexus-3"].Kill()
-	m.wantRefused("cannot take its own place", "cluster", "replace", "nexus-3", "nexus-3", four, "--yes")
+	m.wantRefused("cannot replace itself", "cluster", "replace", "nexus-3", "nexus-3", four, "--yes")
 	m.wantRefused("no member nexus-9", "cluster", "replace", "nexus-9", "nexus-5", four, "--yes")
 	socket := freeAddress(t)
 	m.wantRefused("waiting for nexus-5", "--timeout", "3s", "cluster", "replace", "nexus-3", "nexus-5", socket, "--yes")
@@ -305,7 +305,7 @@ func TestLongMembership(t *testing.T) {
 	m.wantRefused("in use", recover("nexus-2")...)
 	m.wantRefused("newer data", recover("nexus-1")...)
 	m.procs["nexus-2"].Kill()
-	m.wantRefused("not known what nexus-2 holds", recover("nexus-1")...)
+	m.wantRefused("cannot determine which data nexus-2 has", recover("nexus-1")...)
 	report := filepath.Join(m.dir, "report")
 	m.must(os.WriteFile(report, []byte(m.ctl("cluster", "inspect", "--data-dir", m.data("nexus-2"), "--format", "json")), 0o600))
 	m.wantRefused("newer data", recover("nexus-1", "--report", report)...)

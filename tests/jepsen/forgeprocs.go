@@ -114,7 +114,7 @@ func forgeRound(ctx context.Context, s forged.Scenario, tries int, binaries, out
 		if len(violations) == 0 {
 			os.RemoveAll(dir)
 		} else if err := moveDir(dir, filepath.Join(out, filepath.Base(dir)+".data")); err != nil {
-			fmt.Fprintf(os.Stderr, "what a violation was found in stays in %s: %v\n", dir, err)
+			fmt.Fprintf(os.Stderr, "the files with the violation are kept in %s: %v\n", dir, err)
 		}
 	}()
 	if err != nil {

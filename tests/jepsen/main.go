@@ -214,7 +214,7 @@ func (s *suite) runEndToEndTests(ctx context.Context, list []string) {
 			}
 			r.Length = time.Since(r.When)
 			if err == nil && (!bytes.Contains(out, []byte("--- PASS: "+name+" ")) || bytes.Contains(out, []byte("--- SKIP: "))) {
-				err = errors.New("it was not run, or skipped something")
+				err = errors.New("the test did not run, or skipped a part")
 			}
 			if err != nil {
 				r.Violations = []string{fmt.Sprintf("%v; %s", err, filepath.Join(s.out, name+".log"))}

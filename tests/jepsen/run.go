@@ -101,7 +101,7 @@ func execute(ctx context.Context, cell RunSpec, binaries, out string) (*report.R
 		c.Close()
 		if keep {
 			if err := moveDir(dir, filepath.Join(out, cell.Name()+".data")); err != nil {
-				fmt.Fprintf(os.Stderr, "what %s wrote stays in %s: %v\n", cell.Name(), dir, err)
+				fmt.Fprintf(os.Stderr, "the files of %s are kept in %s: %v\n", cell.Name(), dir, err)
 			}
 			return
 		}

@@ -63,7 +63,7 @@ func (r *run) checkAuditLogs(ctx context.Context) {
 		status, err = r.target.Operator.Status(limit)
 		return err
 	}); err != nil {
-		r.problems = append(r.problems, fmt.Sprintf("what the cluster has seen of the audit logs is unknown: %v", err))
+		r.problems = append(r.problems, fmt.Sprintf("failed to get the audit anchors from the cluster: %v", err))
 		return
 	}
 	anchors := map[string]string{}
@@ -76,7 +76,7 @@ func (r *run) checkAuditLogs(ctx context.Context) {
 			continue
 		}
 		if err != nil {
-			r.problems = append(r.problems, fmt.Sprintf("what the cluster has seen of the audit log of %s is unknown: %v", harness.PeerName(i), err))
+			r.problems = append(r.problems, fmt.Sprintf("failed to get the audit anchor of %s: %v", harness.PeerName(i), err))
 			continue
 		}
 		limit, cancel := context.WithTimeout(ctx, 3*time.Second)

@@ -31,7 +31,7 @@ func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 		case <-s.startFailed:
 			cancel(errors.New(s.startFailure))
 		case <-s.stopRequested:
-			cancel(errors.New("it was asked to stop"))
+			cancel(errors.New("a stop was requested"))
 		case <-ctx.Done():
 		}
 	}()
@@ -43,7 +43,7 @@ func (s *Supervisor) BringUp(ctx context.Context) (types.Status, error) {
 		if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
 			err = cause
 		}
-		return status, fmt.Errorf("the cluster did not come up: %w", err)
+		return status, fmt.Errorf("the cluster failed to start: %w", err)
 	}
 	s.mu.Lock()
 	s.starting = false
@@ -66,7 +66,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 			case !h.Formed:
 				return fmt.Errorf("%s is not part of a cluster yet", h.Peer)
 			case !h.Synced:
-				return fmt.Errorf("%s has not learnt from a majority of the peers how the cluster stands", h.Peer)
+				return fmt.Errorf("%s has not yet confirmed the cluster state with a majority of the peers", h.Peer)
 			}
 		}
 		return err
@@ -76,7 +76,7 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 	}
 	switch {
 	case !all[0].Initialized && !anyPeer(all, func(h types.Health) bool { return h.Initialized }):
-		s.options.Logf("giving it its root key, and the Keepers their shares …")
+		s.options.Logf("creating the root key and distributing its shares to the Keepers …")
 		// This must not be interrupted. A cluster with a root key but without recovery shares could
 		// not be opened again.
 		whole, cancel := context.WithTimeout(context.WithoutCancel(ctx), bootstrapTimeout)
@@ -88,12 +88,12 @@ func (s *Supervisor) bringUp(ctx context.Context) (status types.Status, err erro
 			return status, err
 		}
 	case !anyPeer(all, func(h types.Health) bool { return !h.Sealed }):
-		s.options.Logf("the Keepers have lost their shares, as they do when all stop; opening the cluster with its recovery shares …")
+		s.options.Logf("the Keepers lost their shares in the full stop; unsealing the cluster with its recovery shares …")
 		if err := s.unsealWithShares(ctx, cl); err != nil {
 			return status, err
 		}
 	}
-	s.options.Logf("waiting until every peer serves …")
+	s.options.Logf("waiting until every peer is ready …")
 	if status, err = s.AwaitServing(ctx, cl); err != nil {
 		return status, err
 	}
@@ -134,12 +134,12 @@ func (s *Supervisor) AwaitServing(ctx context.Context, cl *client.Client) (statu
 			return err
 		}
 		if status.Leader == "" {
-			return errors.New("it has no leader")
+			return errors.New("the cluster has no leader")
 		}
 		for _, p := range status.Peers {
 			switch {
 			case !p.Reachable:
-				return fmt.Errorf("%s does not answer", p.ID)
+				return fmt.Errorf("%s is not responding", p.ID)
 			case p.Sealed:
 				return fmt.Errorf("%s is sealed: %s", p.ID, p.Reason)
 			}
@@ -235,8 +235,8 @@ func (s *Supervisor) readShares() (list []share.Share, err error) {
 	}
 	if len(list) == 0 {
 		return nil, fmt.Errorf("every peer and Keeper was stopped, and there are no recovery shares in %s: "+
-			"this cluster cannot be opened any more without them. Put copies of the files spike.recovery.*.txt there, then run 'spikectl dev up' again. "+
-			"Without any, begin another cluster: --dir", s.dir.path("recovery"))
+			"the cluster cannot be unsealed without them. Put copies of the files spike.recovery.*.txt there, then run 'spikectl dev up' again. "+
+			"If there are no copies, start a new cluster with another --dir", s.dir.path("recovery"))
 	}
 	return list, nil
 }
@@ -270,7 +270,7 @@ func (s *Supervisor) unsealWithShares(ctx context.Context, operator *client.Clie
 		if all, err := fetchPeerHealth(ctx, operator); err == nil && anyPeer(all, func(h types.Health) bool { return !h.Sealed }) {
 			return nil
 		}
-		return errors.New("the recovery shares did not open the cluster: are they of another one?")
+		return errors.New("the recovery shares did not unseal the cluster; check that they belong to this cluster")
 	})
 }
 

@@ -15,7 +15,7 @@ import (
 )
 
 // ErrRunning means that another supervisor uses the directory.
-var ErrRunning = errors.New("a development cluster runs there already")
+var ErrRunning = errors.New("a development cluster is already running in this directory")
 
 // clusterDir is the directory of a cluster, locked by this process.
 type clusterDir struct {
@@ -94,7 +94,7 @@ func (h *clusterDir) resolveLayout(o Options) error {
 		case exists:
 			return fmt.Errorf("the cluster in %s has %d %s; that cannot be changed: use another --dir", o.Dir, *n.have, n.flag)
 		case n.want < 1 || n.want > maxProcesses:
-			return fmt.Errorf("--%s is between 1 and %d", n.flag, maxProcesses)
+			return fmt.Errorf("--%s must be between 1 and %d", n.flag, maxProcesses)
 		default:
 			*n.have = n.want
 		}
@@ -134,7 +134,7 @@ func (h *clusterDir) choosePorts() error {
 	s := &h.layout
 	if s.BasePort != FreePorts {
 		if s.BasePort < 1024 || s.BasePort+portStep*maxProcesses > 65535 {
-			return errors.New("--base-port is between 1024 and 65400, or 0 to find free ports")
+			return errors.New("--base-port must be between 1024 and 65400, or 0 to find free ports")
 		}
 		_ = h.claimPorts() // the user chose this range, and the cluster works without a claim
 		return s.checkPorts()
@@ -281,7 +281,7 @@ func (h *clusterDir) stopOrphanedProcesses(say func(string, ...any)) error {
 			continue
 		}
 		if killed {
-			return errors.New("processes of a crashed supervisor cannot be ended; see run.json")
+			return errors.New("failed to stop the processes left by a crashed supervisor; see run.json")
 		}
 		for _, p := range alive() {
 			syscall.Kill(p.PID, syscall.SIGKILL)

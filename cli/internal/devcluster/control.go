@@ -95,13 +95,13 @@ func (s *Supervisor) handleControlRequest(r controlRequest) (socket string, err 
 	case "down":
 		s.stopOnce.Do(func() { close(s.stopRequested) })
 	default:
-		err = fmt.Errorf("the request %q is not known", r.Op)
+		err = fmt.Errorf("unknown control request %q", r.Op)
 	}
 	return "", err
 }
 
 // ErrNotRunning means that no supervisor uses the directory.
-var ErrNotRunning = errors.New("no development cluster runs there")
+var ErrNotRunning = errors.New("no development cluster is running in this directory")
 
 // ControlClient is a cluster that another process supervises.
 type ControlClient struct {
@@ -120,7 +120,7 @@ func Dial(dir string) (*ControlClient, error) {
 		return nil, err
 	}
 	if !exists || !isDirLocked(abs) {
-		return nil, fmt.Errorf("%w (%s): 'spikectl dev up' starts one, --dir names another directory", ErrNotRunning, dir)
+		return nil, fmt.Errorf("%w (%s): 'spikectl dev up' starts one, --dir selects another directory", ErrNotRunning, dir)
 	}
 	return &ControlClient{abs, filepath.Join(shape.SocketDir, controlSocket)}, nil
 }
@@ -128,7 +128,7 @@ func Dial(dir string) (*ControlClient, error) {
 func (r *ControlClient) call(op, name string) (answer controlResponse, err error) {
 	conn, err := net.DialTimeout("unix", r.socket, 5*time.Second)
 	if err != nil {
-		return answer, fmt.Errorf("the supervisor of %s does not answer; is it just starting or stopping? %w", r.dir, err)
+		return answer, fmt.Errorf("cannot connect to the supervisor of %s, which may be starting or stopping: %w", r.dir, err)
 	}
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(controlTimeout))
@@ -136,7 +136,7 @@ func (r *ControlClient) call(op, name string) (answer controlResponse, err error
 		return answer, err
 	}
 	if err := json.NewDecoder(io.LimitReader(conn, maxControlMessageSize)).Decode(&answer); err != nil {
-		return answer, fmt.Errorf("the supervisor of %s does not answer: %w", r.dir, err)
+		return answer, fmt.Errorf("no response from the supervisor of %s: %w", r.dir, err)
 	}
 	if answer.Error != "" {
 		return answer, errors.New(answer.Error)
@@ -212,7 +212,7 @@ func (r *ControlClient) AwaitPeer(ctx context.Context, name string) error {
 	return localcluster.Poll(ctx, func() error {
 		h, err := cl.Health(ctx, 0)
 		if err == nil && (h.Sealed || !h.LeaderKnown) {
-			err = errors.New("it does not serve yet")
+			err = errors.New("the peer is not ready yet")
 		}
 		return err
 	})

@@ -47,7 +47,7 @@ const (
 
 // Warning is the text that programs print when they start a development cluster, together with
 // devca.Warning.
-const Warning = "WARNING: this development cluster keeps its recovery shares next to its data (%s), to open itself " +
+const Warning = "WARNING: this development cluster keeps its recovery shares next to its data (%s), to unseal itself " +
 	"after a full stop. Everyone who can read that directory can read every secret. A real cluster must never do this."
 
 // Layout describes a cluster. It stays in the directory while the cluster is stopped.
@@ -122,7 +122,7 @@ type PortInUseError struct {
 }
 
 func (e *PortInUseError) Error() string {
-	return fmt.Sprintf("the port %s, wanted for %s, is taken: choose another range with --base-port (0 finds a free one; with make: 'make dev BASE_PORT=0')", e.Address, e.Purpose)
+	return fmt.Sprintf("the port %s, needed for %s, is already in use: choose another range with --base-port (0 finds a free one; with make: 'make dev BASE_PORT=0')", e.Address, e.Purpose)
 }
 
 // checkPorts returns an error if a port is not free. It opens each port for a moment.
@@ -133,7 +133,7 @@ func (s Layout) checkPorts() error {
 			return &PortInUseError{Address: p[0], Purpose: p[1], BasePort: s.BasePort}
 		}
 		if err != nil {
-			return fmt.Errorf("the port for %s cannot be opened: %w", p[1], err)
+			return fmt.Errorf("failed to open the port for %s: %w", p[1], err)
 		}
 		l.Close()
 	}
@@ -150,7 +150,7 @@ func readLayout(dir string) (s Layout, exists bool, err error) {
 		return s, false, err
 	}
 	if err := json.Unmarshal(raw, &s); err != nil || s.Format != layoutFormat {
-		return s, false, fmt.Errorf("%s is not of this version of spikectl: remove the directory to start anew", filepath.Join(dir, layoutFile))
+		return s, false, fmt.Errorf("%s is damaged or was written by another version of spikectl: remove the directory to start over", filepath.Join(dir, layoutFile))
 	}
 	return s, true, nil
 }

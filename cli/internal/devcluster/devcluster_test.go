@@ -173,7 +173,7 @@ func TestClusterLifecycle(t *testing.T) {
 	if _, err := s.BringUp(testContext(t)); err != nil {
 		t.Fatal(err)
 	}
-	if !w.contains("opening the cluster with its recovery shares") {
+	if !w.contains("unsealing the cluster with its recovery shares") {
 		t.Error("nothing was said of the recovery shares")
 	}
 	values, _, err := read(t, s)
@@ -192,7 +192,7 @@ func TestClusterLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 	s = open(t, o)
-	if _, err := s.BringUp(testContext(t)); err == nil || !strings.Contains(err.Error(), "cannot be opened any more") {
+	if _, err := s.BringUp(testContext(t)); err == nil || !strings.Contains(err.Error(), "cannot be unsealed without them") {
 		t.Errorf("without recovery shares: %v", err)
 	}
 }

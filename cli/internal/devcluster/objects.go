@@ -102,7 +102,7 @@ func (s *Supervisor) bringUpGateway(ctx context.Context) error {
 		}
 	}
 	if err := s.writeGatewaySecrets(ctx); err != nil {
-		return fmt.Errorf("the gateway's secrets cannot be written: %w", err)
+		return fmt.Errorf("failed to write the gateway's secrets: %w", err)
 	}
 	for _, store := range s.backends {
 		if err := awaitPort(ctx, store.Info()); err != nil {
@@ -189,7 +189,7 @@ func awaitPort(ctx context.Context, p process.Info) error {
 	return localcluster.Poll(ctx, func() error {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", strings.TrimPrefix(p.Address, "https://"))
 		if err != nil {
-			return fmt.Errorf("%s does not listen; its log is %s", p.Name, p.Log)
+			return fmt.Errorf("%s is not listening; its log is %s", p.Name, p.Log)
 		}
 		return conn.Close()
 	})
@@ -211,11 +211,11 @@ func awaitGateway(ctx context.Context, socket string, shape Layout, p process.In
 	return localcluster.Poll(ctx, func() error {
 		status, err := cl.Status(ctx)
 		if err != nil {
-			return fmt.Errorf("the gateway gives no status: %w; its log is %s", secret.InternalCause(err), p.Log)
+			return fmt.Errorf("failed to get the gateway's status: %w; its log is %s", secret.InternalCause(err), p.Log)
 		}
 		for _, store := range status.Backends {
 			if store.State == "probing" {
-				return fmt.Errorf("the gateway still probes %s; its log is %s", store.Name, p.Log)
+				return fmt.Errorf("the gateway is still probing %s; its log is %s", store.Name, p.Log)
 			}
 		}
 		return nil

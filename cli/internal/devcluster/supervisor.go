@@ -97,7 +97,7 @@ func (s *Supervisor) findProcess(name string) (*process.Child, error) {
 		}
 		names = append(names, c.Name)
 	}
-	return nil, fmt.Errorf("there is no process %q: they are %s", name, strings.Join(names, ", "))
+	return nil, fmt.Errorf("unknown process %q: choose from %s", name, strings.Join(names, ", "))
 }
 
 // Start starts a process. Start, Stop and Kill return when the process runs or has ended.
@@ -194,7 +194,7 @@ func (s *Supervisor) saveProcessList() {
 		}
 	}
 	if err := writeJSON(s.dir.path(processListFile), r); err != nil {
-		s.options.Logf("%s cannot be written: %v", processListFile, err)
+		s.options.Logf("failed to write %s: %v", processListFile, err)
 	}
 }
 
@@ -240,7 +240,7 @@ func (s *Supervisor) Close(hurry <-chan struct{}) error {
 	s.mu.Unlock()
 	var errs []error
 	if s.local != nil {
-		// The gateway needs the stores and the peers to save its catalogue.
+		// The gateway needs the stores and the peers to save its catalog.
 		errs = append(errs, stopAll(s.gateways, hurry), stopAll(s.backends, hurry))
 		errs = append(errs, stopAll(s.local.Peers, hurry), stopAll(s.local.Keepers, hurry))
 	}

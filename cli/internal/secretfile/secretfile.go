@@ -55,7 +55,7 @@ type kubernetesMetadata struct {
 	Name string `json:"name" yaml:"name"`
 }
 
-var errNotKubernetesSecret = errors.New("it is not a Secret of Kubernetes (kind: Secret) whose data is base64")
+var errNotKubernetesSecret = errors.New("the manifest is not a Kubernetes Secret (kind: Secret) with base64 data")
 
 // values returns the data. As in EncodeKubernetes, stringData overrides data.
 func (m kubernetesSecret) values() (secret.Values, error) {
@@ -96,10 +96,10 @@ func parseYAML(content []byte) (secret.Values, error) {
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
 	var document yaml.Node
 	if err := decoder.Decode(&document); err != nil || document.Content[0].Kind != yaml.MappingNode {
-		return nil, errors.New("it is not a YAML mapping")
+		return nil, errors.New("the file is not a YAML mapping")
 	}
 	if err := decoder.Decode(&yaml.Node{}); err != io.EOF {
-		return nil, errors.New("it has several YAML documents")
+		return nil, errors.New("the file contains several YAML documents")
 	}
 	named := map[string]bool{}
 	for i, n := range document.Content[0].Content {
@@ -122,7 +122,7 @@ func flattenYAML(values secret.Values, name string, n *yaml.Node) error {
 		for i := 0; i < len(n.Content); i += 2 {
 			key := n.Content[i]
 			if key.Kind != yaml.ScalarNode || key.Tag == "!!merge" {
-				return fmt.Errorf("line %d has a key that is not a text", key.Line)
+				return fmt.Errorf("line %d has a key that is not a string", key.Line)
 			}
 			joined := key.Value
 			if name != "" {
@@ -141,10 +141,10 @@ func flattenYAML(values secret.Values, name string, n *yaml.Node) error {
 		}
 		return nil
 	case n.Kind != yaml.ScalarNode:
-		return fmt.Errorf("%q is an alias, or has no values; write the values out", name)
+		return fmt.Errorf("%q is a YAML alias or is empty; spell out its values", name)
 	}
 	if _, twice := values[name]; twice {
-		return fmt.Errorf("it has %q twice", name)
+		return fmt.Errorf("the key %q appears twice", name)
 	}
 	value, err := parseYAMLScalar(n)
 	if err != nil {
@@ -179,7 +179,7 @@ func parseYAMLScalar(n *yaml.Node) (secret.Value, error) {
 	case "!!timestamp":
 		return secret.Text(n.Value), nil
 	}
-	return secret.Value{}, errors.New("is read in different ways by readers of YAML: put its value in quotes")
+	return secret.Value{}, errors.New("has a value that YAML parsers interpret differently: put the value in quotes")
 }
 
 // parseProperties reads properties as Java does. Java takes a file for Latin-1, and its authors
@@ -190,12 +190,12 @@ func parseProperties(content []byte) (secret.Values, error) {
 		loader := properties.Loader{Encoding: encoding, DisableExpansion: true}
 		p, err := loader.LoadBytes(content)
 		if err != nil {
-			return nil, errors.New("it is not a properties file")
+			return nil, errors.New("the file is not a valid properties file")
 		}
 		read[i] = p.Map()
 	}
 	if !maps.Equal(read[0], read[1]) || strings.Contains(fmt.Sprint(read[0]), "\ufffd") {
-		return nil, errors.New("it has other characters than ASCII, which Java reads as Latin-1: write them as \\u escapes, such as \\u00e9")
+		return nil, errors.New("the file contains non-ASCII characters, which Java reads as Latin-1: write them as \\u escapes, such as \\u00e9")
 	}
 	return secret.Texts(read[0]), nil
 }
@@ -221,12 +221,12 @@ func parseEnv(content string) (secret.Values, error) {
 		m := envEntryRegexp.FindStringSubmatch(rest)
 		if m == nil || !canSingleQuote(m[2]) {
 			if m = envNameRegexp.FindStringSubmatch(rest); m != nil {
-				return nil, fmt.Errorf("%s has a value that programs read in different ways: put it in 'single quotes', without escapes", m[1])
+				return nil, fmt.Errorf("%s has a value that .env parsers interpret differently: put it in 'single quotes', without escapes", m[1])
 			}
-			return nil, fmt.Errorf("line %d is not written NAME=VALUE", strings.Count(whole[:len(whole)-len(rest)], "\n")+1)
+			return nil, fmt.Errorf("line %d is not in the form NAME=VALUE", strings.Count(whole[:len(whole)-len(rest)], "\n")+1)
 		}
 		if _, twice := values[m[1]]; twice {
-			return nil, fmt.Errorf("it has %s twice", m[1])
+			return nil, fmt.Errorf("the variable %s appears twice", m[1])
 		}
 		values[m[1]] = secret.Text(m[2] + m[3] + m[4]) // two of them are empty
 		rest = rest[len(m[0]):]
@@ -250,14 +250,14 @@ func EncodeEnv(values secret.Values) ([]byte, error) {
 		text, quote := values[key].Text(), ""
 		switch name := envNameRegexp.FindStringSubmatch(key + "="); {
 		case name == nil || name[1] != key:
-			return nil, fmt.Errorf("%q cannot be the name of a variable", key)
+			return nil, fmt.Errorf("%q is not a valid environment variable name", key)
 		case envUnquotedRegexp.MatchString(text):
 		case canSingleQuote(text) && !strings.Contains(text, "\r"):
 			quote = "'"
 		case !strings.ContainsAny(text, "\"$`\\!\r"):
 			quote = `"`
 		default:
-			return nil, fmt.Errorf("programs would read the value of %q in an .env file in different ways", key)
+			return nil, fmt.Errorf("the value of %q cannot be written unambiguously in an .env file", key)
 		}
 		fmt.Fprintf(&b, "%s=%s%s%s\n", key, quote, text, quote)
 	}
@@ -363,12 +363,12 @@ var (
 // EncodeKubernetes returns the values as the manifest of a Secret with this name.
 func EncodeKubernetes(name string, values secret.Values) ([]byte, error) {
 	if !kubernetesNameRegexp.MatchString(name) {
-		return nil, fmt.Errorf("%q cannot be the name of a Secret in Kubernetes", name)
+		return nil, fmt.Errorf("%q is not a valid name for a Kubernetes Secret", name)
 	}
 	m := kubernetesSecret{APIVersion: "v1", Kind: "Secret", Metadata: kubernetesMetadata{name}, Type: "Opaque", Data: map[string]string{}}
 	for key, value := range values {
 		if !kubernetesKeyRegexp.MatchString(key) {
-			return nil, fmt.Errorf("%q cannot be a key in Kubernetes", key)
+			return nil, fmt.Errorf("%q is not a valid key for a Kubernetes Secret", key)
 		}
 		m.Data[key] = base64.StdEncoding.EncodeToString(value.Bytes())
 	}

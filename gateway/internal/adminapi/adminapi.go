@@ -90,7 +90,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener) error {
 
 func (s *Server) checkTrustDomain(id spiffeid.ID) error {
 	if !slices.Contains(s.TrustDomains, id.TrustDomain().Name()) {
-		return errors.New("its trust domain is not in --trust-root")
+		return errors.New("the caller's trust domain is not in --trust-root")
 	}
 	return nil
 }
@@ -111,11 +111,11 @@ func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act 
 			err = secret.Errorf(secret.CodeDenied, "managing stores needs the role superuser or operator")
 		}
 		if failed := s.Auditor.Record(audit.Record{Caller: caller.ID, Op: op, GrantedBy: string(caller.Role)}, err == nil, false); failed != nil {
-			s.Log.Error("the audit log takes no records; requests are refused", "error", failed)
+			s.Log.Error("failed to write the audit log; requests are refused", "error", failed)
 			err = secret.Errorf(secret.CodeUnavailable, "the gateway cannot write its audit log; see its log")
 		}
 		if err == nil && r.URL.RawQuery != "" {
-			err = secret.Invalid("query", "this route takes none")
+			err = secret.Invalid("query", "this route accepts no query parameters")
 		}
 		var answer any
 		if err == nil {
@@ -169,7 +169,7 @@ func backendChangeHandler[T interface{ String() string }](s *Server, do func(con
 		body, err := io.ReadAll(r.Body)
 		defer clear(body)
 		if err != nil {
-			return nil, secret.Invalid("request body", "it is too long, or was cut off")
+			return nil, secret.Invalid("request body", "too long or truncated")
 		}
 		if err := strictjson.Decode(body, &request); err != nil {
 			return nil, err

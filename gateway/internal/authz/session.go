@@ -16,9 +16,9 @@ import (
 
 // Errors about credentials.
 var (
-	ErrUnknownAccessKey = errors.New("there is no such access key")
+	ErrUnknownAccessKey = errors.New("unknown access key")
 	ErrInvalidToken     = errors.New("the session token is not valid")
-	ErrSessionExpired   = errors.New("the session has ended")
+	ErrSessionExpired   = errors.New("the session has expired")
 )
 
 // SessionKey is the key from which all gateways derive temporary credentials, so none has to store them.

@@ -34,7 +34,7 @@ import (
 )
 
 // ErrCorruptCopy means that a store answers, and its copy is missing, shortened or altered.
-var ErrCorruptCopy = errors.New("the copy is missing or altered")
+var ErrCorruptCopy = errors.New("the blob copy is missing or corrupt")
 
 const (
 	// RequestTimeout is the longest time for one request to a store.
@@ -74,15 +74,15 @@ var (
 func (c Config) Validate() error {
 	switch u, err := url.Parse(c.Endpoint); {
 	case !validName.MatchString(c.Name):
-		return errors.New("its name must have lower-case letters, digits, dots and dashes, 63 at most")
+		return errors.New("the store name must consist of at most 63 lower-case letters, digits, dots and dashes")
 	case c.Provider == "" || c.Region == "" || !validCountry.MatchString(c.Country):
-		return errors.New("it needs a provider, a region and one country, such as DE")
+		return errors.New("a store needs a provider, a region and one country, such as DE")
 	case err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil:
-		return errors.New("its endpoint must be https://host or https://host:port")
+		return errors.New("the store endpoint must be https://host or https://host:port")
 	case c.Bucket == "" || c.AccessKeyID == "" || c.SecretAccessKey == "":
-		return errors.New("it needs a bucket, an access key and a secret")
+		return errors.New("a store needs a bucket, an access key and a secret key")
 	case c.CACertsPEM != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(c.CACertsPEM)):
-		return errors.New("its authorities are not certificates in PEM")
+		return errors.New("the store's authorities must be PEM certificates")
 	}
 	return nil
 }
@@ -110,7 +110,7 @@ func NewClient(c Config) *Client {
 		HTTPClient:                   noRedirectClient{s.transport},
 		Retryer:                      aws.NopRetryer{}, // another store is asked instead
 		ContinueHeaderThresholdBytes: -1,
-		// The hash of a blob is in the signature and in the catalogue.
+		// The hash of a blob is in the signature and in the catalog.
 		RequestChecksumCalculation: aws.RequestChecksumCalculationWhenRequired,
 		ResponseChecksumValidation: aws.ResponseChecksumValidationWhenRequired,
 		Credentials: aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {

@@ -102,7 +102,7 @@ func checkCanSpareBackend(u catalog.Usage, name string) error {
 		}
 	}
 	if !u.Backends.CanSatisfy(placement.Rule{}) {
-		unmet = append(unmet, "the backup of the catalogue")
+		unmet = append(unmet, "the backup of the catalog")
 	}
 	if len(unmet) > 0 {
 		return secret.Errorf(secret.CodeConflict, "without %s there are too few stores for %s; add another store first: spikectl object store add",

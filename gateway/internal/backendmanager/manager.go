@@ -1,10 +1,10 @@
 // Package backendmanager looks after the stores as they come, fail and go.
 //
-// The credentials of a store are in the Nexus cluster, and its state is in the catalogue. The package
+// The credentials of a store are in the Nexus cluster, and its state is in the catalog. The package
 // follows both, and tells package blob which stores to use. It guarantees:
 //
 //   - A store gets no blob before it has passed a probe.
-//   - A store gets no blob while its secret names another place than the catalogue does.
+//   - A store gets no blob while its secret names another place than the catalog does.
 //   - A store whose secret is deleted gets no new request.
 //   - Unless it is forced, no drain or removal leaves a bucket or a blob below its class.
 package backendmanager
@@ -23,7 +23,7 @@ import (
 )
 
 const (
-	// refreshInterval is the time between two looks at the states in the catalogue.
+	// refreshInterval is the time between two looks at the states in the catalog.
 	refreshInterval = time.Second
 	// Times between two checks of a good store, and of any other.
 	healthyCheckInterval   = time.Minute
@@ -100,7 +100,7 @@ func (f *Manager) publishBackends() {
 	f.backends = members
 }
 
-// ProbeNewBackends probes the stores that the catalogue does not know yet, and waits for the results.
+// ProbeNewBackends probes the stores that the catalog does not know yet, and waits for the results.
 func (f *Manager) ProbeNewBackends(ctx context.Context) {
 	var probes sync.WaitGroup
 	f.startHealthChecks(ctx, &probes, true)
@@ -159,7 +159,7 @@ func (f *Manager) checkHealth(ctx context.Context, m *trackedBackend, known bool
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err != nil && m.lastErr == nil && ctx.Err() == nil {
-		f.Log.Warn("a store failed its check; retrying in 3 s", "store", m.client.Name, "error", err)
+		f.Log.Warn("a store failed its health check; retrying in 3 s", "store", m.client.Name, "error", err)
 	}
 	m.checking, m.lastChecked, m.lastErr = false, time.Now(), err
 }

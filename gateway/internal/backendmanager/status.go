@@ -13,8 +13,8 @@ import (
 
 // adviceByHealth is the next step for each kind of trouble.
 var adviceByHealth = map[backend.Health]string{
-	backend.HealthSlow:        "other stores are asked first",
-	backend.HealthCorrupting:  "damaged copies are replaced as they are found; if it goes on, drain the store",
+	backend.HealthSlow:        "other stores are preferred until it recovers",
+	backend.HealthCorrupting:  "corrupt copies are replaced as they are found; if this continues, drain the store",
 	backend.HealthFull:        "raise its quota, or add a store",
 	backend.HealthClockSkewed: "compare its clock with the gateway's",
 	backend.HealthForbidden:   "give it valid credentials: spikectl object store add",
@@ -79,7 +79,7 @@ func (f *Manager) backendAlarm(u catalog.Usage, name string) string {
 	m, state := f.backends[name], u.Backends[name].State
 	switch only := usageOfBackend(u, name).soleCopies; {
 	case state == catalog.BackendRemoved && only > 0:
-		return fmt.Sprintf("%d blobs lie only in removed stores such as %s; keep its bucket, and add it again: spikectl object store add", only, name)
+		return fmt.Sprintf("%d blobs exist only in removed stores such as %s; keep its bucket, and add it again: spikectl object store add", only, name)
 	case state == "" && m.lastErr != nil:
 		return m.lastErr.Error()
 	case state != catalog.BackendActive:

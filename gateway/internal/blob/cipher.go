@@ -24,7 +24,7 @@ const (
 )
 
 // ErrWrongKey means that a key is not the one that a segment was encrypted for.
-var ErrWrongKey = errors.New("the key does not open a segment")
+var ErrWrongKey = errors.New("the bucket key cannot decrypt a segment of the object")
 
 // Key encrypts the keys of blobs. Each bucket has one.
 type Key [32]byte

@@ -14,8 +14,8 @@ type Folder string
 
 // The folders.
 const (
-	ObjectsFolder Folder = "objects" // blobs that the catalogue lists
-	BackupsFolder Folder = "backups" // blobs of the catalogue's own backup
+	ObjectsFolder Folder = "objects" // blobs that the catalog lists
+	BackupsFolder Folder = "backups" // blobs of the catalog's own backup
 )
 
 // CopyName is the name of a copy in a store.
@@ -42,7 +42,7 @@ func ParseCopyName(text string) (n CopyName, ok bool) {
 	return n, err == nil && n.String() == text
 }
 
-// CopyNamePrefix begins the names of all copies in a folder that were made for this catalogue.
+// CopyNamePrefix begins the names of all copies in a folder that were made for this catalog.
 func (s *Store) CopyNamePrefix(folder Folder) string {
 	return fmt.Sprintf("%s/%08x/", folder, s.catalogOrigin)
 }

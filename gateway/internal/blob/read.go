@@ -95,9 +95,9 @@ func (r *reader) openStream() error {
 	size, index := int64(segments[0].Size), r.source.Index
 	want := chunkRange{aead: newGCM(key), plaintextSize: int(size), nextChunk: int(r.offset / chunkSize), endChunk: chunkCount(int(min(size, r.offset+r.remaining)))}
 	want.onDamaged = func(h replica) {
-		r.store.log.Warn("a copy is missing or altered", "store", h.Name, "name", h.objectName)
+		r.store.log.Warn("a blob copy is missing or corrupt", "store", h.Name, "name", h.objectName)
 		if err := index.MarkForRepair(r.ctx, blob); err != nil {
-			r.store.log.Error("a damaged copy was not noted for repair", "store", h.Name, "name", h.objectName, "error", err)
+			r.store.log.Error("failed to schedule the repair of a corrupt blob copy", "store", h.Name, "name", h.objectName, "error", err)
 		}
 	}
 	r.stream, err = openHedged(r.ctx, r.store.replicasOf(r.source.Folder, blob), want)

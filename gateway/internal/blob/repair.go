@@ -32,7 +32,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 		}
 		err := h.readAndVerify(ctx, b, data)
 		if err != nil && ctx.Err() == nil {
-			s.log.Warn("a repair found no good copy in a store", "store", h.Name, "name", h.objectName, "error", err)
+			s.log.Warn("blob repair found no intact copy in a store", "store", h.Name, "name", h.objectName, "error", err)
 		}
 		if loaded = err == nil; !errors.Is(err, backend.ErrCorruptCopy) {
 			b.Copies, verified = append(b.Copies, h.copy), verified && loaded

@@ -30,9 +30,9 @@ import (
 
 // Errors of the methods.
 var (
-	ErrTooFewCopies = errors.New("too few stores took a copy")
-	ErrNoGoodCopy   = errors.New("no store returned a good copy")
-	ErrNoFreeBuffer = errors.New("all buffers are in use")
+	ErrTooFewCopies = errors.New("too few stores accepted a copy of the blob")
+	ErrNoGoodCopy   = errors.New("no store returned an intact copy of the blob")
+	ErrNoFreeBuffer = errors.New("all upload buffers are in use")
 )
 
 // SegmentSize is the greatest number of plaintext bytes in a blob.
@@ -56,7 +56,7 @@ type Store struct {
 	background    sync.WaitGroup                     // copies that are still sent or deleted in the background
 }
 
-// New returns a set without stores. origin is that of the catalogue, and memory the number of bytes
+// New returns a set without stores. origin is that of the catalog, and memory the number of bytes
 // for buffers.
 func New(origin uint32, memory int64, log *slog.Logger) *Store {
 	s := &Store{catalogOrigin: origin, log: log, pool: newBufferPool(memory)}
@@ -107,7 +107,7 @@ func (s *Store) replicasOf(folder Folder, b catalog.Blob) (list []replica) {
 	return list
 }
 
-// DeleteAsync deletes blobs in the background. The caller must be sure that the catalogue does not have
+// DeleteAsync deletes blobs in the background. The caller must be sure that the catalog does not have
 // them, and never will.
 func (s *Store) DeleteAsync(folder Folder, blobs []catalog.Blob) {
 	s.background.Go(func() {
@@ -127,7 +127,7 @@ func (s *Store) Delete(folder Folder, b catalog.Blob) {
 	for _, h := range s.replicasOf(folder, b) {
 		all.Go(func() {
 			if err := h.Delete(ctx, h.objectName); err != nil {
-				s.log.Debug("an unneeded copy stays until a sweep", "store", h.Name, "name", h.objectName, "error", err)
+				s.log.Debug("failed to delete an unneeded blob copy; a later cleanup will remove it", "store", h.Name, "name", h.objectName, "error", err)
 			}
 		})
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // ErrBodyTooLong means that a body has more bytes than were announced.
-var ErrBodyTooLong = errors.New("the body is longer than announced")
+var ErrBodyTooLong = errors.New("the request body is longer than its declared length")
 
 // WriteTarget says where and how a body is stored.
 type WriteTarget struct {

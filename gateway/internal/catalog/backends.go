@@ -11,7 +11,7 @@ import (
 )
 
 // ErrTooFewBackends means that the active stores cannot meet a rule, even if all of them answer.
-var ErrTooFewBackends = errors.New("too few stores fit the class and the region lock")
+var ErrTooFewBackends = errors.New("too few stores match the storage class and the region lock")
 
 // BackendState is a stage in the life of a store.
 type BackendState string
@@ -56,8 +56,8 @@ func (stores BackendMap) AreActive(names []string) bool {
 func (stores BackendMap) CheckLocationUnchanged(place placement.Location, bucket string) error {
 	was, known := stores[place.Name]
 	if known && (was.Location != place || was.Bucket != bucket) {
-		return secret.Errorf(secret.CodeConflict, "store %s is on record with provider %s, region %s, country %s and bucket %s; "+
-			"keep these, and give another place another name", was.Name, was.Provider, was.Region, was.Country, was.Bucket)
+		return secret.Errorf(secret.CodeConflict, "store %s is registered with provider %s, region %s, country %s and bucket %s; "+
+			"keep these values, or add the new location under another name", was.Name, was.Provider, was.Region, was.Country, was.Bucket)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 
 const firstKey = 100_000_000
 
-// fill returns a catalogue with n objects, a thousand under each common prefix. They have no blobs.
+// fill returns a catalog with n objects, a thousand under each common prefix. They have no blobs.
 func fill(b *testing.B, name string, e engine, n int) fixture {
 	f := newFixture(b, e)
 	list, at := dump(b, f.Catalog)

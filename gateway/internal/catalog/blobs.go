@@ -16,15 +16,15 @@ import (
 // Errors about blobs.
 var (
 	// ErrBlobChanged means that a blob was released or moved meanwhile.
-	ErrBlobChanged = errors.New("catalogue: a blob has changed meanwhile")
+	ErrBlobChanged = errors.New("catalog: the blob was deleted or moved concurrently")
 	// ErrTooFewCopies means that the copies of a new blob do not count any more. Their store was removed, or
 	// they are older than MaxUncommittedCopyAge.
-	ErrTooFewCopies = errors.New("catalogue: a blob has too few copies")
+	ErrTooFewCopies = errors.New("catalog: a blob has too few copies")
 
-	errCorruptRow = errors.New("catalogue: a row is damaged")
+	errCorruptRow = errors.New("catalog: a database row is corrupt")
 )
 
-// MaxUncommittedCopyAge is the greatest age of a new copy. An older copy that the catalogue does not know will
+// MaxUncommittedCopyAge is the greatest age of a new copy. An older copy that the catalog does not know will
 // never become known, and may be deleted.
 const MaxUncommittedCopyAge = 12 * time.Hour
 
@@ -34,7 +34,7 @@ type BlobID [16]byte
 // CopyTag makes the name of a copy unique. No name is written twice, so a late deletion never hits a copy
 // that is in use.
 type CopyTag struct {
-	Origin uint32 `json:"origin"` // catalogue for which the copy was made
+	Origin uint32 `json:"origin"` // catalog for which the copy was made
 	Hour   uint32 `json:"hour"`   // hours since 1970
 	Random uint32 `json:"random"`
 }
@@ -42,7 +42,7 @@ type CopyTag struct {
 // Time returns the beginning of the hour in which the copy was made.
 func (t CopyTag) Time() time.Time { return time.Unix(int64(t.Hour)*3600, 0) }
 
-// Origin returns the Origin in the tags of this catalogue's new copies.
+// Origin returns the Origin in the tags of this catalog's new copies.
 func (c *Catalog) Origin() uint32 {
 	sum := sha256.Sum256([]byte(c.id))
 	return binary.BigEndian.Uint32(sum[:])

@@ -13,9 +13,9 @@ import (
 
 // Errors about buckets.
 var (
-	ErrNoBucket       = errors.New("catalogue: there is no such bucket")
-	ErrBucketExists   = errors.New("catalogue: the bucket exists")
-	ErrBucketNotEmpty = errors.New("catalogue: the bucket is not empty")
+	ErrNoBucket       = errors.New("catalog: there is no such bucket")
+	ErrBucketExists   = errors.New("catalog: the bucket exists")
+	ErrBucketNotEmpty = errors.New("catalog: the bucket is not empty")
 )
 
 // Bucket describes a bucket. Only its BucketSettings ever change.

@@ -10,7 +10,7 @@
 //     any other error it has not.
 //   - Conditions, object locks and the states of stores are checked in the transaction of a change.
 //   - A blob is released only after the last version and part that uses it is gone.
-//   - Dump and ChangesAfter rebuild the catalogue, on either engine.
+//   - Dump and ChangesAfter rebuild the catalog, on either engine.
 package catalog
 
 import (
@@ -31,11 +31,11 @@ import (
 
 // Errors that every method can return.
 var (
-	ErrUnavailable    = errors.New("the catalogue's database failed")
-	ErrOutcomeUnknown = errors.New("the catalogue's database did not say whether it made a change")
+	ErrUnavailable    = errors.New("the catalog's database failed")
+	ErrOutcomeUnknown = errors.New("the catalog's database did not confirm the commit; the outcome is unknown")
 )
 
-// Catalog is an open catalogue. It is safe for concurrent use.
+// Catalog is an open catalog. It is safe for concurrent use.
 type Catalog struct {
 	id     string
 	readDB *sql.DB
@@ -49,7 +49,7 @@ var schema string
 // schemaVersion is the version of schema.sql.
 const schemaVersion = 2
 
-// OpenSQLite opens the catalogue in a file, and creates it if there is none.
+// OpenSQLite opens the catalog in a file, and creates it if there is none.
 func OpenSQLite(ctx context.Context, file string) (*Catalog, error) {
 	pragmas := url.Values{"_pragma": {"busy_timeout(10000)", "journal_mode(WAL)", "synchronous(FULL)"}}
 	source := "file:" + (&url.URL{Path: file}).EscapedPath() + "?" + pragmas.Encode()
@@ -64,7 +64,7 @@ func OpenSQLite(ctx context.Context, file string) (*Catalog, error) {
 	return open(ctx, reads, writes)
 }
 
-// OpenPostgres opens the catalogue in a database, and creates its tables if there are none.
+// OpenPostgres opens the catalog in a database, and creates its tables if there are none.
 func OpenPostgres(ctx context.Context, address string) (*Catalog, error) {
 	config, err := pgx.ParseConfig(address)
 	if err != nil { // its text could repeat the password
@@ -96,10 +96,10 @@ func open(ctx context.Context, reads, writes *sql.DB) (*Catalog, error) {
 		}
 	}
 	if err == nil && has != schemaVersion {
-		err = fmt.Errorf("it has format %d, and this program knows %d; use the program that wrote it", has, schemaVersion)
+		err = fmt.Errorf("the database has schema version %d, but this gateway supports %d; use the gateway version that wrote it", has, schemaVersion)
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("opening the catalogue: %w", err), c.Close())
+		return nil, errors.Join(fmt.Errorf("opening the catalog: %w", err), c.Close())
 	}
 	return c, nil
 }
@@ -114,10 +114,10 @@ func (c *Catalog) createSchema(ctx context.Context) error {
 	})
 }
 
-// ID returns the random name of this catalogue. A restored catalogue has another one.
+// ID returns the random name of this catalog. A restored catalog has another one.
 func (c *Catalog) ID() string { return c.id }
 
-// Close closes the catalogue.
+// Close closes the catalog.
 func (c *Catalog) Close() error { return errors.Join(c.readDB.Close(), c.writeDB.Close()) }
 
 // AcquireLease gives a task to holder for a time, unless another holder has it. Leases only save work: they

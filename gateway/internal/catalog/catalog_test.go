@@ -23,7 +23,7 @@ var (
 	rule  = placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"}
 )
 
-// engine makes a new database, and returns a function that opens its catalogue.
+// engine makes a new database, and returns a function that opens its catalog.
 type engine func(testing.TB) func() (*catalog.Catalog, error)
 
 var engines = map[string]func(testing.TB) engine{
@@ -50,12 +50,12 @@ func open(t testing.TB, database func() (*catalog.Catalog, error)) *catalog.Cata
 	return c
 }
 
-// fixture is a catalogue with stores and one bucket.
+// fixture is a catalog with stores and one bucket.
 type fixture struct {
 	*catalog.Catalog
 	t      testing.TB
 	engine engine
-	second *catalog.Catalog // the same catalogue, at another gateway
+	second *catalog.Catalog // the same catalog, at another gateway
 	bucket int64
 }
 

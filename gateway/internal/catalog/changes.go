@@ -15,14 +15,14 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// A backup of the catalogue is a dump and the changes since. Both are statements with their values.
+// A backup of the catalog is a dump and the changes since. Both are statements with their values.
 // The same statements on the same state give the same state, on either engine.
 
 // Errors about backups.
 var (
-	ErrChangesTrimmed = errors.New("catalogue: these changes are forgotten; a dump is needed")
-	ErrDiverged       = errors.New("catalogue: it lacks a change that it once had")
-	ErrInUse          = errors.New("catalogue: another gateway uses or restores it")
+	ErrChangesTrimmed = errors.New("catalog: the requested changes were trimmed from the log; a full dump is needed")
+	ErrDiverged       = errors.New("catalog: a previously committed change is missing")
+	ErrInUse          = errors.New("catalog: in use or being restored by another gateway")
 )
 
 // Statement is one statement that has changed rows.
@@ -45,7 +45,7 @@ func newStatement(lock placement.RegionLock, text string, args []any) Statement 
 		case int, int64:
 			s.Args[i] = fmt.Sprint("i:", v)
 		default:
-			panic(fmt.Sprintf("catalogue: a backup cannot hold a %T", v))
+			panic(fmt.Sprintf("catalog: a backup cannot hold a %T", v))
 		}
 	}
 	return s
@@ -66,7 +66,7 @@ func (s Statement) run(in querier) (err error) {
 			err = errors.ErrUnsupported
 		}
 		if err != nil {
-			return errors.New("catalogue: a statement of the backup is damaged")
+			return errors.New("catalog: an SQL statement in the backup is corrupt")
 		}
 	}
 	_, err = in.exec(s.SQL, args...)
@@ -86,13 +86,13 @@ func checkpointOf(number int64, statements []byte) Checkpoint {
 	return Checkpoint{number, fmt.Sprintf("%.8x", sha256.Sum256(statements))}
 }
 
-// LastChangeNumber returns the number of the last change. It is 0 for a catalogue that was never used.
+// LastChangeNumber returns the number of the last change. It is 0 for a catalog that was never used.
 func (c *Catalog) LastChangeNumber(ctx context.Context) (number int64, err error) {
 	err = c.reader(ctx).queryRow("SELECT changes FROM catalogue")(&number)
 	return number, err
 }
 
-// VerifyCheckpoint returns ErrDiverged if the catalogue has not passed a point. That happens after a database
+// VerifyCheckpoint returns ErrDiverged if the catalog has not passed a point. That happens after a database
 // was brought back from an older copy, or failed over to a standby that lagged.
 func (c *Catalog) VerifyCheckpoint(ctx context.Context, p Checkpoint) error {
 	var last int64
@@ -210,13 +210,13 @@ func placeholders(first, n int) string {
 	return strings.Join(list, ", ")
 }
 
-// Restore fills a catalogue that was never used. load passes the statements of a backup to apply, and
-// last is the number of their last change. The catalogue counts as unused until the end, so a restore
+// Restore fills a catalog that was never used. load passes the statements of a backup to apply, and
+// last is the number of their last change. The catalog counts as unused until the end, so a restore
 // that was interrupted can be repeated. Error: ErrInUse.
 func (c *Catalog) Restore(ctx context.Context, last int64, load func(apply func(Statement) error) error) error {
 	name := rand.Text()
 	var batch []Statement
-	// flush runs the batch, if the statement guard finds the row of the catalogue.
+	// flush runs the batch, if the statement guard finds the row of the catalog.
 	flush := func(guard string, args ...any) error {
 		defer func() { batch = batch[:0] }()
 		return c.transact(ctx, func(s querier) error {

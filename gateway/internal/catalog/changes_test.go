@@ -89,7 +89,7 @@ func testReplayReproducesCatalog(t *testing.T, f fixture) {
 		check(t, restored.Restore(t.Context(), at.Number, replay(list, nil)))
 		wantError(t, restored.Restore(t.Context(), 1, replay(nil, nil)), catalog.ErrInUse)
 		if got, want := rows(t, restored), rows(t, f.Catalog); !slices.Equal(got, want) {
-			t.Fatalf("the restored catalogue has\n%s\ninstead of\n%s", got, want)
+			t.Fatalf("the restored catalog has\n%s\ninstead of\n%s", got, want)
 		}
 	}
 }

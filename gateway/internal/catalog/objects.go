@@ -13,10 +13,10 @@ import (
 
 // Errors about objects.
 var (
-	ErrNoObject         = errors.New("catalogue: there is no such object")
-	ErrNoVersion        = errors.New("catalogue: there is no such version")
-	ErrInvalidVersionID = errors.New("catalogue: this is not the id of a version")
-	ErrObjectLocked     = errors.New("catalogue: the version is locked")
+	ErrNoObject         = errors.New("catalog: there is no such object")
+	ErrNoVersion        = errors.New("catalog: there is no such version")
+	ErrInvalidVersionID = errors.New("catalog: invalid object version ID")
+	ErrObjectLocked     = errors.New("catalog: the object version is protected by an object lock")
 )
 
 // NullVersionID is the id of the version that a key gets while versioning is not enabled.
@@ -113,7 +113,7 @@ func scanObject(scan rowScanner) (o Object, err error) {
 var versionIDRegexp = regexp.MustCompile(`^[0-9A-Z]{26}$`)
 
 // newID returns the id of a version or an upload. It begins with the number of the change. The rest is
-// random, because a restored catalogue may use a number again.
+// random, because a restored catalog may use a number again.
 func (tx *transaction) newID() string { return fmt.Sprintf("%016X%.10s", tx.number, rand.Text()) }
 
 // versionSortKey returns the age that the version with an id has or had.

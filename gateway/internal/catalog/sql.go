@@ -120,7 +120,7 @@ func (c *Catalog) transact(ctx context.Context, f func(querier) error) error {
 	}
 }
 
-// transaction is one change of the catalogue. It remembers its statements for the backup.
+// transaction is one change of the catalog. It remembers its statements for the backup.
 type transaction struct {
 	querier
 	number     int64 // number of this change

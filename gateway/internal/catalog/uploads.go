@@ -8,7 +8,7 @@ import (
 )
 
 // ErrNoUpload means that an upload does not exist, or has ended.
-var ErrNoUpload = errors.New("catalogue: there is no such upload")
+var ErrNoUpload = errors.New("catalog: there is no such upload")
 
 // maxParts is the greatest number of a part, as in S3.
 const maxParts = 10000

@@ -1,14 +1,14 @@
-// Package catalogbackup keeps a backup of the catalogue in the stores, and restores the catalogue from it.
+// Package catalogbackup keeps a backup of the catalog in the stores, and restores the catalog from it.
 //
 // The backup is a dump and the changes since, in pieces. The head lists the pieces with their keys, and
-// names the catalogue. It is a secret in the Nexus cluster, so no store can hide, exchange or bring
+// names the catalog. It is a secret in the Nexus cluster, so no store can hide, exchange or bring
 // back a piece.
 //
 // The package assumes that only gateways write the head. It guarantees:
 //
-//   - What was acknowledged some seconds ago survives the loss of the catalogue, or there is an alarm.
+//   - What was acknowledged some seconds ago survives the loss of the catalog, or there is an alarm.
 //   - The rows of a bucket reach only stores that its lock allows.
-//   - A catalogue that was replaced, or that has lost changes, never overwrites the backup.
+//   - A catalog that was replaced, or that has lost changes, never overwrites the backup.
 //   - It deletes no piece. So a cluster that was restored with an older head still finds them.
 package catalogbackup
 
@@ -29,13 +29,13 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Reasons why a gateway must not use its catalogue.
+// Reasons why a gateway must not use its catalog.
 var (
-	ErrCatalogEmpty = errors.New("there are objects already, and this catalogue is empty. Start the gateway with the --data-dir or the database that has them. " +
-		"If that is lost, use --restore: it fills this catalogue from the stores, and ends the gateways of the previous one")
-	ErrCatalogReplaced = errors.New("another catalogue has replaced this one, by a restore. This gateway does not know the changes since, so it must not serve. " +
-		"Keep this catalogue, and use the gateways of the new one")
-	ErrCatalogStale = errors.New("the catalogue lacks changes that its backup has. Was it brought back from a copy, or did a standby that lagged take over? " +
+	ErrCatalogEmpty = errors.New("objects already exist, but this catalog is empty. Start the gateway with the --data-dir or the database that has them. " +
+		"If that is lost, use --restore: it rebuilds this catalog from its backup in the stores, and stops the gateways that use the previous catalog")
+	ErrCatalogReplaced = errors.New("a restore has replaced this catalog with another one. This gateway lacks the changes since then, so it must not serve. " +
+		"Keep this catalog, and use the gateways of the new one")
+	ErrCatalogStale = errors.New("the catalog is older than its backup, perhaps after a restore from a copy or a failover to a lagging standby. " +
 		"Keep it, and start with --restore and an empty --data-dir or database")
 )
 
@@ -46,7 +46,7 @@ const (
 	lagAlarmThreshold = 30 * time.Second
 )
 
-// Manager is the backup of one catalogue. It is safe for concurrent use.
+// Manager is the backup of one catalog. It is safe for concurrent use.
 type Manager struct {
 	Catalog   *catalog.Catalog
 	Blobs     *blob.Store
@@ -86,14 +86,14 @@ func isFatal(err error) bool {
 	return errors.Is(err, ErrCatalogReplaced) || errors.Is(err, ErrCatalogStale)
 }
 
-// verifyManifest reads the head, and checks that the catalogue continues it.
+// verifyManifest reads the head, and checks that the catalog continues it.
 func (b *Manager) verifyManifest(ctx context.Context) (manifest, error) {
 	h, err := readManifest(ctx, b.Manifests)
 	if err != nil {
 		return h, err
 	}
 	if h.version == 0 {
-		return h, errors.New("the secret with the head of the backup is gone; restart the gateway to begin a new backup")
+		return h, errors.New("the secret with the manifest of the catalog backup is missing; restart the gateway to start a new backup")
 	}
 	if h.Catalog != b.Catalog.ID() {
 		return h, ErrCatalogReplaced
@@ -171,7 +171,7 @@ func (b *Manager) startLeaseRenewal(ctx context.Context, holder string) (stop fu
 	return stop
 }
 
-// updateLag notes the last change of the catalogue, and reports whether there is nothing to do.
+// updateLag notes the last change of the catalog, and reports whether there is nothing to do.
 func (b *Manager) updateLag(last int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -189,9 +189,9 @@ func (b *Manager) recordSaveResult(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if err != nil && b.lastSaveErr == nil {
-		b.Log.Error("saving the catalogue failed; retrying every second", "error", err)
+		b.Log.Error("failed to back up the catalog; retrying every second", "error", err)
 	} else if err == nil && b.lastSaveErr != nil {
-		b.Log.Info("the catalogue is saved again")
+		b.Log.Info("the catalog backup is working again")
 	}
 	b.lastSaveErr = err
 }
@@ -226,17 +226,17 @@ func (b *Manager) Lag() time.Duration {
 // Alarms says what an operator has to mend.
 func (b *Manager) Alarms() (alarms []string) {
 	if lag := b.Lag(); lag > lagAlarmThreshold {
-		alarms = append(alarms, fmt.Sprintf("the backup of the catalogue lacks the changes of the last %s; a loss of the catalogue would lose them", lag.Round(time.Second)))
+		alarms = append(alarms, fmt.Sprintf("the backup of the catalog lacks the changes of the last %s; a loss of the catalog would lose them", lag.Round(time.Second)))
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.lastSaveErr != nil {
-		alarms = append(alarms, fmt.Sprintf("saving the catalogue failed, and is retried: %v", b.lastSaveErr))
+		alarms = append(alarms, fmt.Sprintf("failed to back up the catalog; retrying: %v", b.lastSaveErr))
 	}
 	for _, p := range b.lastManifest.Parts {
 		for lock, copies := range p.UnderReplicated {
 			if copies < 2 {
-				alarms = append(alarms, fmt.Sprintf("a part of the backup for %s has %s; bring their stores back, or add one",
+				alarms = append(alarms, fmt.Sprintf("a part of the backup for %s has %s; bring the stores of these buckets back, or add a store",
 					describeLockedBuckets(lock), [...]string{"no copy", "only one copy"}[copies]))
 			}
 		}

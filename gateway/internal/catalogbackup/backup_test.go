@@ -108,7 +108,7 @@ func TestBackup(t *testing.T) {
 		restores(t, *kept, moving)
 	})
 
-	t.Run("AFailedRestoreEndsNoCatalogue", func(t *testing.T) {
+	t.Run("AFailedRestoreEndsNoCatalog", func(t *testing.T) {
 		for _, name := range []string{"de-1", "de-2"} {
 			r.Backends[name].SetRules(s3server.Rule{Fault: s3server.FlippedBit, Method: "GET"})
 			defer r.Backends[name].SetRules()
@@ -168,7 +168,7 @@ func TestBackup(t *testing.T) {
 		check(t, b.Save(t.Context()))
 	})
 
-	t.Run("OnlyTheCurrentCatalogueSaves", func(t *testing.T) {
+	t.Run("OnlyTheCurrentCatalogSaves", func(t *testing.T) {
 		ahead := &fakeManifestStore{version: 1, text: fmt.Sprintf(`{"catalogue":%q,"pieces":[{"number":9999}]}`, r.Catalog.ID())}
 		if err := of(r.Catalog, ahead).Save(t.Context()); !errors.Is(err, ErrCatalogStale) {
 			t.Error(err)

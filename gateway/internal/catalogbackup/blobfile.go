@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// blobFile has all that is needed to read stored bytes without a catalogue. It is secret.
+// blobFile has all that is needed to read stored bytes without a catalog. It is secret.
 type blobFile struct {
 	Lock     placement.RegionLock `json:"lock,omitempty"`
 	Key      []byte               `json:"key"`

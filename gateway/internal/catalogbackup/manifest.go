@@ -33,7 +33,7 @@ type ManifestStore interface {
 
 // manifest describes the backup.
 type manifest struct {
-	Catalog string `json:"catalogue"`        // id of the only catalogue that may be used
+	Catalog string `json:"catalogue"`        // id of the only catalog that may be used
 	Parts   []part `json:"pieces,omitempty"` // a dump, then the changes since
 
 	version secret.Version
@@ -87,7 +87,7 @@ func readManifest(ctx context.Context, heads ManifestStore) (h manifest, err err
 		return h, err
 	}
 	if json.Unmarshal([]byte(text), &h) != nil || h.Catalog == "" {
-		return h, errors.New("the secret with the head of the catalogue's backup is not understood; bring back the last version that a gateway wrote")
+		return h, errors.New("cannot decode the secret with the manifest of the catalog backup; restore the last version that a gateway wrote")
 	}
 	return h, nil
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Restore fills an empty catalogue from the backup, and ends the gateways of the previous catalogue.
+// Restore fills an empty catalog from the backup, and ends the gateways of the previous catalog.
 // It leaves out the buckets with the abandoned locks. After an error it can be repeated.
 func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock) error {
 	h, err := readManifest(ctx, b.Manifests)
@@ -20,12 +20,12 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 	load := func(apply func(catalog.Statement) error) error {
 		for i, p := range h.Parts {
 			if err := p.read(ctx, b.Blobs, abandoned, apply); err != nil {
-				return fmt.Errorf("restoring piece %d of the catalogue's backup: %w", i+1, err)
+				return fmt.Errorf("restoring part %d of the catalog's backup: %w", i+1, err)
 			}
 		}
 		return nil
 	}
-	// A backup that cannot be read must not end a catalogue that may still be good.
+	// A backup that cannot be read must not end a catalog that may still be good.
 	if err := load(func(catalog.Statement) error { return nil }); err != nil {
 		return fmt.Errorf("%w; nothing was changed; bring one of these stores back, or see docs/gateway.md if they are all lost", err)
 	}
@@ -45,7 +45,7 @@ func (b *Manager) Restore(ctx context.Context, abandoned []placement.RegionLock)
 		return err
 	}
 	for _, lock := range h.lastPart().missingLocks() {
-		b.Log.Warn("some buckets are restored to the time before their stores failed", "region_lock", lock)
+		b.Log.Warn("some buckets were restored only up to the time when their stores failed", "region_lock", lock)
 	}
 	return b.Open(ctx)
 }

@@ -15,7 +15,7 @@ import (
 const fullPartSize = 4 << 20
 
 // Save returns nil once the backup has all changes from before the call. So it also proves that this
-// catalogue is the current one. Errors: ErrCatalogReplaced, ErrCatalogStale.
+// catalog is the current one. Errors: ErrCatalogReplaced, ErrCatalogStale.
 func (b *Manager) Save(ctx context.Context) error {
 	last, err := b.Catalog.LastChangeNumber(ctx)
 	for err == nil || secret.CodeOf(err) == secret.CodeConflict {
@@ -29,7 +29,7 @@ func (b *Manager) Save(ctx context.Context) error {
 				err = b.writeFullDump(ctx)
 			}
 		case len(missing) > 0:
-			return fmt.Errorf("no store takes the changes of %s", describeLockedBuckets(missing[0]))
+			return fmt.Errorf("no store accepts the catalog backup of %s", describeLockedBuckets(missing[0]))
 		default:
 			return nil
 		}

@@ -5,11 +5,11 @@
 //	stores/NAME      endpoint, access, secret, provider, region, country; bucket, signing-region, authorities
 //	keys/ID          secret, tenant, right; countries, class
 //	workloads/NAME   spiffeid, tenant, right; countries, class
-//	database         url of PostgreSQL, if the catalogue is there
+//	database         url of PostgreSQL, if the catalog is there
 //	buckets/NAME/ID  key that encrypts the objects of a bucket
 //	sessions         key for temporary credentials
 //	namespace        key for hashed names
-//	catalogue        head of the catalogue's backup
+//	catalogue        head of the catalog's backup
 //
 // The package keeps them in memory only. It guarantees:
 //
@@ -48,7 +48,7 @@ const (
 )
 
 // ErrStale means that the cluster has not answered for longer than MaxStaleness.
-var ErrStale = errors.New("no contact to the Nexus cluster; credentials cannot be checked")
+var ErrStale = errors.New("no contact with the Nexus cluster; credentials cannot be checked")
 
 // Cache holds the secrets of a gateway. It is safe for concurrent use.
 type Cache struct {
@@ -159,7 +159,7 @@ func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path stri
 		}
 	}
 	if delete(into.invalid, path); err != nil {
-		s.log.Warn("a secret is not valid, and gives nothing", "path", path, "reason", err)
+		s.log.Warn("ignoring an invalid gateway secret", "path", path, "reason", err)
 		into.invalid[path] = fmt.Sprintf("the secret %s is not valid: %v", path, err)
 	}
 	return nil
@@ -192,7 +192,7 @@ func (s *Cache) Run(ctx context.Context) {
 			step = s.loadAll
 		}
 		if err := step(ctx); err != nil && ctx.Err() == nil {
-			s.log.Warn("following the secrets failed; reading them all again in 1 s", "error", err)
+			s.log.Warn("failed to watch the gateway's secrets; reloading all of them in 1 s", "error", err)
 			s.watcher = nil
 			wait.Sleep(ctx, retryDelay)
 		}
@@ -247,7 +247,7 @@ func (s *Cache) Alarms() (alarms []string) {
 func rejectUnknownFields(fields map[string]string, known ...string) error {
 	for name := range fields {
 		if !slices.Contains(known, name) {
-			return fmt.Errorf("it has an unknown field; it can have %s", strings.Join(known, ", "))
+			return fmt.Errorf("unknown field; the allowed fields are %s", strings.Join(known, ", "))
 		}
 	}
 	return nil

@@ -35,7 +35,7 @@ func parseGrant(fields map[string]string, other string) (g authz.Grant, err erro
 	}
 	right, ok := rightsByName[fields["right"]]
 	if g.Tenant, g.Right = fields["tenant"], right; g.Tenant == "" || !ok {
-		return g, errors.New("it needs a tenant, and a right: none, read, write or own")
+		return g, errors.New("a grant needs a tenant and a right: none, read, write or own")
 	}
 	if g.PlacementRule.Lock, err = placement.ParseRegionLock(fields["countries"]); err != nil {
 		return g, err
@@ -46,7 +46,7 @@ func parseGrant(fields map[string]string, other string) (g authz.Grant, err erro
 
 func parseAccessKey(fields map[string]string) (k accessKey, err error) {
 	if k.secret = fields["secret"]; len(k.secret) < 16 {
-		return k, errors.New("it needs a secret of 16 characters or more")
+		return k, errors.New("an access key needs a secret of at least 16 characters")
 	}
 	k.grant, err = parseGrant(fields, "secret")
 	return k, err
@@ -59,7 +59,7 @@ func parseWorkload(fields map[string]string) (w workloadGrant, err error) {
 		want = "prefix"
 	}
 	if w.idOrPrefix = id; kind != want || !strings.HasPrefix(id, "spiffe://") {
-		return w, errors.New("its spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ with a slash at the end")
+		return w, errors.New("the field spiffeid must be exact:spiffe://DOMAIN/PATH, or prefix:spiffe://DOMAIN/PATH/ with a slash at the end")
 	}
 	w.grant, err = parseGrant(fields, "spiffeid")
 	return w, err

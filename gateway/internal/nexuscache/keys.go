@@ -16,7 +16,7 @@ var ErrBucketKeyRevoked = errors.New("the key of the bucket is revoked")
 
 var errDeleted = errors.New("was deleted")
 
-// backupManifestSecret is the secret with the head of the catalogue's backup.
+// backupManifestSecret is the secret with the head of the catalog's backup.
 const backupManifestSecret = "catalogue"
 
 func (s *Cache) deletedSecretError(name string) error {
@@ -80,7 +80,7 @@ func (s *Cache) ensureKey(ctx context.Context, name string) ([]byte, error) {
 func parseKey(fields map[string]string) ([]byte, error) {
 	key, err := hex.DecodeString(strings.TrimSpace(fields["key"]))
 	if err != nil || len(key) != len(blob.Key{}) {
-		return nil, errors.New("its key must be 64 hexadecimal digits")
+		return nil, errors.New("the field key must be 64 hexadecimal digits")
 	}
 	return key, nil
 }
@@ -94,7 +94,7 @@ func parseBucketKey(fields map[string]string) (k blob.Key, err error) {
 // NameHashKey returns the key for hashed names.
 func (s *Cache) NameHashKey() []byte { return s.nameHashKey }
 
-// DatabaseURL returns the URL of PostgreSQL, or "" if the catalogue is in a file.
+// DatabaseURL returns the URL of PostgreSQL, or "" if the catalog is in a file.
 func (s *Cache) DatabaseURL(ctx context.Context) (string, error) {
 	fields, err := s.get(ctx, "database")
 	if fields != nil && fields["url"] == "" {

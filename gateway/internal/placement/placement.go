@@ -68,7 +68,7 @@ func ParseRegionLock(text string) (RegionLock, error) {
 	for i, code := range codes {
 		code = strings.TrimSpace(code)
 		if len(code) != 2 || code[0] < 'A' || code[0] > 'Z' || code[1] < 'A' || code[1] > 'Z' {
-			return "", fmt.Errorf("%.20q is no country; write codes of two letters, such as DE,CH", code)
+			return "", fmt.Errorf("%.20q is not a country code; use two-letter codes, such as DE,CH", code)
 		}
 		codes[i] = code
 	}
@@ -77,7 +77,7 @@ func ParseRegionLock(text string) (RegionLock, error) {
 }
 
 // ErrNoCommonCountry means that locks have no country in common.
-var ErrNoCommonCountry = errors.New("no country is in all of these locks")
+var ErrNoCommonCountry = errors.New("the region locks have no country in common")
 
 // IntersectLocks returns the lock that allows what all given locks allow. Error: ErrNoCommonCountry.
 func IntersectLocks(locks ...RegionLock) (common RegionLock, err error) {

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// unusedBlobRetention is how long unused blobs stay. Reads in flight still find them, and so does a catalogue that
+	// unusedBlobRetention is how long unused blobs stay. Reads in flight still find them, and so does a catalog that
 	// is restored with an older head. It is well above catalog.MaxUncommittedCopyAge.
 	unusedBlobRetention = day
 	// sweepTimeout is the longest time for one store, which could list names without end.
@@ -91,7 +91,7 @@ func (w *Worker) deleteOrphansInFolder(ctx context.Context, m blob.Backend, fold
 	return nil
 }
 
-// findOrphans returns the names of old copies that the catalogue does not have, in any store.
+// findOrphans returns the names of old copies that the catalog does not have, in any store.
 func (w *Worker) findOrphans(ctx context.Context, names []string, prefix string, before time.Time) (stray []string, err error) {
 	for _, text := range names {
 		name, ok := blob.ParseCopyName(text)

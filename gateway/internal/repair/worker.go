@@ -4,8 +4,8 @@
 // by hours at most. It guarantees:
 //
 //   - A repair only adds copies, and stays within its budget.
-//   - A copy is deleted only after the catalogue and its backup have both ceased to name it.
-//   - Objects in a store that were not made for this catalogue are left alone by sweeps.
+//   - A copy is deleted only after the catalog and its backup have both ceased to name it.
+//   - Objects in a store that were not made for this catalog are left alone by sweeps.
 package repair
 
 import (
@@ -32,9 +32,9 @@ const (
 	minRepairCostBytes = 256 << 10
 )
 
-// Backup is the backup of the catalogue.
+// Backup is the backup of the catalog.
 type Backup interface {
-	// Save returns nil once the backup has all earlier changes, and only for the current catalogue.
+	// Save returns nil once the backup has all earlier changes, and only for the current catalog.
 	Save(context.Context) error
 	// ObsoleteBefore returns the time before which pieces of the backup are not needed.
 	ObsoleteBefore() time.Time
@@ -66,7 +66,7 @@ func (w *Worker) Run(ctx context.Context) {
 	budget := rate.NewLimiter(rate.Limit(w.BytesPerSecond), 2*blob.SegmentSize)
 	repeat("repairing blobs", time.Second, func() error { return w.RepairAll(ctx, budget) })
 	repeat("deleting unused blobs", time.Minute, func() error { return w.DeleteUnusedBlobs(ctx, time.Now()) })
-	repeat("sweeping the stores", time.Hour, func() error {
+	repeat("deleting orphaned blob copies", time.Hour, func() error {
 		if ok, err := w.Catalog.AcquireLease(ctx, "sweep", rand.Text(), day); !ok {
 			return err
 		}

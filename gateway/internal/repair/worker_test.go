@@ -35,7 +35,7 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 		check(t, err)
 	}
 	r.PutObjectInNewBucket(t, "used", "")
-	other := blob.New(r.Catalog.Origin()+1, 0, r.Log) // of another catalogue, in the same bucket
+	other := blob.New(r.Catalog.Origin()+1, 0, r.Log) // of another catalog, in the same bucket
 	other.SetBackends(r.Blobs.Backends())
 	leave(other, blob.ObjectsFolder)
 	check(t, os.WriteFile(filepath.Join(store.Data, "blobs", r.Blobs.CopyNamePrefix(blob.ObjectsFolder), "foreign"), nil, 0o600))
@@ -49,7 +49,7 @@ func TestOnlyUnneededCopiesAreDeleted(t *testing.T) {
 		extra, backups int
 	}{
 		{fakeBackup{}, time.Now(), 2, 1},                        // all are too young
-		{fakeBackup{errors.ErrUnsupported, later}, later, 3, 1}, // the catalogue may not be the current one
+		{fakeBackup{errors.ErrUnsupported, later}, later, 3, 1}, // the catalog may not be the current one
 		{fakeBackup{}, later, 0, 1},
 		{fakeBackup{obsolete: later}, later, 0, 0},
 	} {

@@ -153,7 +153,7 @@ func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, al
 	r.RequestID, _ = request.UserValue(string(utils.ContextKeyRequestID)).(string)
 	request.SetUserValue(auditedKey{}, true)
 	if err := o.Auditor.Record(r, allowed, durable); err != nil {
-		o.Log.Error("the audit log takes no records; requests are refused", "error", err)
+		o.Log.Error("failed to write the audit log; requests are refused", "error", err)
 		return errInternal
 	}
 	return nil

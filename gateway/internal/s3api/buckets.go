@@ -109,7 +109,7 @@ func (o *handler) deleteBucketKey(b catalog.Bucket) {
 		err = o.Secrets.DeleteBucketKey(ctx, b.Name, b.ID)
 	}
 	if err != nil {
-		o.Log.Warn("an unused key stays in the Nexus cluster", "error", err)
+		o.Log.Warn("failed to delete an unused bucket key from the Nexus cluster", "error", err)
 	}
 }
 

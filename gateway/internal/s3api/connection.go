@@ -35,7 +35,7 @@ type limitedConn struct {
 
 func (c *limitedConn) Read(p []byte) (int, error) {
 	if c.readBudget <= 0 {
-		return 0, errors.New("the body has too many bytes that are not content")
+		return 0, errors.New("the request body has too much framing overhead")
 	}
 	n, err := c.Conn.Read(p)
 	c.readBudget -= int64(n)

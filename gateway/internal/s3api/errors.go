@@ -40,7 +40,7 @@ var s3ErrorTable = []struct {
 	answer s3err.S3Error
 }{
 	{catalog.ErrOutcomeUnknown, errInternal},
-	{catalog.ErrUnavailable, slowDown("The catalogue's database does not answer.")},
+	{catalog.ErrUnavailable, slowDown("The gateway's catalog database is not responding.")},
 	{catalog.ErrNoBucket, s3err.GetAPIError(s3err.ErrNoSuchBucket)},
 	{catalog.ErrBucketNotEmpty, s3err.GetAPIError(s3err.ErrBucketNotEmpty)},
 	{catalog.ErrBucketExists, s3err.GetAPIError(s3err.ErrBucketAlreadyExists)},
@@ -49,18 +49,18 @@ var s3ErrorTable = []struct {
 	{catalog.ErrInvalidVersionID, s3err.GetInvalidArgumentErr(s3err.InvalidArgVersionId, "")},
 	{catalog.ErrObjectLocked, s3err.GetAPIError(s3err.ErrObjectLocked)},
 	{catalog.ErrNoUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
-	{catalog.ErrBlobChanged, slowDown("The object has changed meanwhile.")},
-	{catalog.ErrTooFewCopies, slowDown("The stores have changed meanwhile, or the upload took too long.")},
-	{catalog.ErrTooFewBackends, slowDown("Too few stores fit the storage class and the region lock; an operator has to add one.")},
-	{blob.ErrNoFreeBuffer, slowDown("Too many uploads are under way.")},
-	{blob.ErrTooFewCopies, slowDown("Too few stores took a copy.")},
-	{blob.ErrNoGoodCopy, slowDown("No store returned a good copy.")},
+	{catalog.ErrBlobChanged, slowDown("The object was changed concurrently.")},
+	{catalog.ErrTooFewCopies, slowDown("The backend stores changed during the upload, or the upload took too long.")},
+	{catalog.ErrTooFewBackends, slowDown("Too few backend stores match the storage class and the region lock; an operator has to add one.")},
+	{blob.ErrNoFreeBuffer, slowDown("Too many uploads are in progress.")},
+	{blob.ErrTooFewCopies, slowDown("Too few backend stores accepted a copy of the object.")},
+	{blob.ErrNoGoodCopy, slowDown("No backend store returned an intact copy of the object.")},
 	{blob.ErrBodyTooLong, s3err.GetAPIError(s3err.ErrContentLengthMismatch)},
 	{io.ErrUnexpectedEOF, s3err.GetAPIError(s3err.ErrIncompleteBody)},
 	{placement.ErrUnknownClass, badRequest("InvalidStorageClass", "The storage classes here are STANDARD, STANDARD_IA and ONEZONE_IA.")},
 	{authz.ErrUnknownAccessKey, errDenied},
 	{authz.ErrInvalidToken, s3err.GetAPIError(s3err.ErrInvalidToken)},
-	{authz.ErrSessionExpired, badRequest("ExpiredToken", "The session has ended; get new credentials.")},
+	{authz.ErrSessionExpired, badRequest("ExpiredToken", "The session has expired; get new credentials.")},
 	{nexuscache.ErrStale, errNexusUnavailable},
 	{nexuscache.ErrBucketKeyRevoked, accessDenied("The key of this bucket was deleted or replaced in the Nexus cluster.")},
 }
@@ -87,7 +87,7 @@ func (o *handler) translateError(err *error) {
 	}
 	answer := toS3Error(*err)
 	if base := answer.BaseError(); base == errInternal || base == errNexusUnavailable {
-		o.Log.Error("a request failed", "error", *err)
+		o.Log.Error("an S3 request failed", "error", *err)
 	}
 	*err = answer
 }

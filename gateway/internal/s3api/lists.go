@@ -55,7 +55,7 @@ func (o *handler) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Input) 
 	}
 	after, err := url.PathUnescape(*in.ContinuationToken)
 	if err != nil {
-		return r, badRequest("InvalidArgument", "The continuation token is not one of this gateway.")
+		return r, badRequest("InvalidArgument", "The continuation token is not valid.")
 	}
 	page, err := o.Catalog.ListObjects(o.ctx, c.bucket.ID, catalog.ListQuery{Prefix: *in.Prefix, Delimiter: *in.Delimiter, Limit: int(*in.MaxKeys),
 		After: catalog.ListMarker{Key: max(after, *in.StartAfter)}})

@@ -155,7 +155,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	}()
 	for wait.Sleep(running, time.Minute) {
 		if err := s.loadCertificate(); err != nil {
-			s.handler.Log.Warn("reading the certificate failed; the previous one stays in use", "error", err)
+			s.handler.Log.Warn("failed to reload the TLS certificate; the previous one stays in use", "error", err)
 		}
 	}
 	if ctx.Err() == nil {
@@ -164,7 +164,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	wait, cancel := context.WithTimeout(s.handler.ctx, shutdownTimeout)
 	defer cancel()
 	if err := s.http.ShutdownWithContext(wait); err != nil {
-		s.handler.Log.Warn("some requests were cut off", "error", err)
+		s.handler.Log.Warn("shutdown timed out; some S3 requests were aborted", "error", err)
 	}
 	return nil
 }
@@ -179,6 +179,6 @@ func (s *Server) Close() {
 func (s *Server) CollectMetrics(sink metrics.Sink) {
 	sink.Connections("s3", s.handler.limiter.Stats())
 	for digit := 2; digit < len(s.responsesByStatusClass); digit++ {
-		sink.Counter("spike_gateway_answers_total", "Answers to S3 requests.", s.responsesByStatusClass[digit].Load(), "status", fmt.Sprint(digit, "xx"))
+		sink.Counter("spike_gateway_answers_total", "Responses to S3 requests, by status class.", s.responsesByStatusClass[digit].Load(), "status", fmt.Sprint(digit, "xx"))
 	}
 }

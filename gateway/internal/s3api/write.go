@@ -103,7 +103,7 @@ func resolveWildcardETag(match *string, o *catalog.Object) *string {
 func quoteETag(etag string) *string  { return new(`"` + etag + `"`) }
 func unquoteETag(etag string) string { return strings.Trim(etag, `"`) }
 
-// uncommittedBody is a body whose blobs are in the stores, and not yet in the catalogue.
+// uncommittedBody is a body whose blobs are in the stores, and not yet in the catalog.
 type uncommittedBody struct {
 	blob.WriteResult
 	size     int64

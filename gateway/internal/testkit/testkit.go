@@ -87,7 +87,7 @@ func (s *Backend) Files(t testing.TB, folder blob.Folder) (paths []string) {
 	return paths
 }
 
-// NewCatalog returns a new catalogue in SQLite.
+// NewCatalog returns a new catalog in SQLite.
 func NewCatalog(t testing.TB) *catalog.Catalog {
 	t.Helper()
 	c, err := catalog.OpenSQLite(t.Context(), filepath.Join(t.TempDir(), "odd ?name#.db"))
@@ -96,7 +96,7 @@ func NewCatalog(t testing.TB) *catalog.Catalog {
 	return c
 }
 
-// Storage is a catalogue with active stores, without a gateway around them.
+// Storage is a catalog with active stores, without a gateway around them.
 type Storage struct {
 	Catalog  *catalog.Catalog
 	Blobs    *blob.Store

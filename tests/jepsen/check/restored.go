@@ -26,7 +26,7 @@ func Restored(ops []history.Op) Result {
 	for _, op := range ops {
 		switch {
 		case op.F == "restore" && op.Outcome == history.Unknown:
-			r.Undecided = "it is not known where in the log a restore was done: " + op.Error
+			r.Undecided = "the log index of a restore is unknown: " + op.Error
 			return r
 		case op.F == "restore" && op.Outcome == history.OK:
 			to, err := strconv.ParseUint(op.In, 10, 64)
