@@ -36,7 +36,7 @@ const calm = 3 * time.Second
 // of the Go client can hide a mistake.
 func TestSlowWire(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions, cfg.Heartbeat = 3, calm }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions, cfg.Cluster.Heartbeat = 3, calm }})
 	leader := c.WaitLeader()
 	for _, run := range []struct {
 		name   string
@@ -64,7 +64,7 @@ func TestSlowWire(t *testing.T) {
 func TestSlowWireSealed(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Heartbeat, cfg.WireRecovery = calm, true
+		cfg.Cluster.Heartbeat, cfg.Initial.SpikeRecovery = calm, true
 	}})
 	c.WaitLeader()
 	p := newPlayer(t, c, []int{0, 1, 2}, false)

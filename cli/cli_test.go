@@ -196,7 +196,7 @@ func TestSlowArchive(t *testing.T) {
 	testscript.Run(t, testscript.Params{Dir: "testdata/archive", Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
 			address := "file://" + filepath.Join(env.WorkDir, "archive")
-			c := nodetest.NewBootstrapped(env.T().(testing.TB), nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.AuditFileBytes = address, 2<<10 }})
+			c := nodetest.NewBootstrapped(env.T().(testing.TB), nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Audit.FileBytes = address, 2<<10 }})
 			setClusterEnv(env, c)
 			env.Setenv("ARCHIVE", address)
 			return nil

@@ -188,11 +188,11 @@ func cmdConfigure(ts *testscript.TestScript, _ bool, args []string) {
 		ts.Value("cluster").(*nodetest.Cluster).Configure(i, func(cfg *node.Config) {
 			switch args[0] {
 			case "archive":
-				cfg.Archive = args[1]
+				cfg.Archive.URL = args[1]
 			case "auto-join":
-				cfg.AutoJoin = args[1]
+				cfg.Cluster.AutoJoin = args[1]
 			case "restore-latest":
-				cfg.RestoreLatest = args[1] == "true"
+				cfg.Archive.RestoreLatest = args[1] == "true"
 			default:
 				ts.Fatalf("unknown setting %q", args[0])
 			}
@@ -239,7 +239,7 @@ func TestLongRareStates(t *testing.T) {
 func runStateScripts(t *testing.T, dir string) {
 	testscript.Run(t, testscript.Params{Dir: dir, Cmds: commands, RequireUniqueNames: true,
 		Setup: func(env *testscript.Env) error {
-			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+			c := nodetest.New(env.T().(testing.TB), nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
 			setClusterEnv(env, c)
 			env.Values["cluster"] = c
 			for i := range 3 {

@@ -43,7 +43,7 @@ func openIdentity(ctx context.Context, cfg Config, failFast bool, timeout time.D
 		return s, err
 	}
 	s.domains = domains.Nexus
-	s.source, err = identity.Open(ctx, identity.Options{Socket: cfg.EndpointSocket, Timeout: timeout, FailFast: failFast, Logger: log, IsOwnID: func(id spiffeid.ID) bool {
+	s.source, err = identity.Open(ctx, identity.Options{Socket: cfg.Identity.EndpointSocket, Timeout: timeout, FailFast: failFast, Logger: log, IsOwnID: func(id spiffeid.ID) bool {
 		name, err := s.peerName(id)
 		return err == nil && name == cfg.ID
 	}})

@@ -59,7 +59,7 @@ func TestRestoreFromArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval = "file://"+dir, 2*time.Second
 	}})
 	a := openArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
@@ -129,10 +129,10 @@ func TestRestoreFromArchive(t *testing.T) {
 	if err != nil || restored.DataHash != before || incarnation <= 1 || incarnation > 1<<32 {
 		t.Fatalf("%+v, %d, %v", restored, incarnation, err)
 	}
-	c.Configure(0, func(cfg *node.Config) { cfg.Peers = "nexus-1=" + c.PeerAddress(0) })
+	c.Configure(0, func(cfg *node.Config) { cfg.Cluster.Peers = "nexus-1=" + c.PeerAddress(0) })
 	c.Start(0)
 	for i := 1; i < 3; i++ {
-		c.Configure(i, func(cfg *node.Config) { cfg.Peers, cfg.Join = "", "nexus-1="+c.PeerAddress(0) })
+		c.Configure(i, func(cfg *node.Config) { cfg.Cluster.Peers, cfg.Cluster.Join = "", "nexus-1="+c.PeerAddress(0) })
 		c.Start(i)
 	}
 	first := c.Client(nodetest.RolePath("superuser"), 0)
@@ -181,13 +181,13 @@ func TestRestoreFromArchive(t *testing.T) {
 func TestArchiveAddresses(t *testing.T) {
 	t.Parallel()
 	cfg := node.DefaultConfig()
-	cfg.Peers, cfg.Keepers = "nexus-1=127.0.0.1:8555", "keeper-1=https://127.0.0.1:8554"
+	cfg.Cluster.Peers, cfg.Keys.Keepers = "nexus-1=127.0.0.1:8555", "keeper-1=https://127.0.0.1:8554"
 	for address, good := range map[string]bool{
 		"": true, "file:///srv/archive": true, "s3://bucket": true, "s3://bucket/production/eu?endpoint=https://s3.example.org&region=eu": true,
 		"/srv/archive": false, "file://host/srv": false, "file:relative": false, "file:///srv?x=y": false, "https://bucket": false, "s3://bucket/a b": false,
 		"s3://bucket/../other": false, "s3:/bucket": false, "s3:bucket": false, "s3://": false, "s3://bucket?endpint=https://x": false, "s3://%zz:secret@": false,
 	} {
-		cfg.Archive = address
+		cfg.Archive.URL = address
 		err := cfg.Validate()
 		if (err == nil) != good {
 			t.Errorf("%q: %v", address, err)

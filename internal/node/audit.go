@@ -12,12 +12,12 @@ const raftLogReserveBytes = 128 << 20
 
 // openAudit opens the audit log, and starts its output for log collectors.
 func (n *Node) openAudit() (err error) {
-	n.audit, err = audit.Open(audit.Config{Dir: n.cfg.auditDir(), Peer: n.cfg.ID, MaxFileBytes: n.cfg.AuditFileBytes,
+	n.audit, err = audit.Open(audit.Config{Dir: n.cfg.auditDir(), Peer: n.cfg.ID, MaxFileBytes: n.cfg.Audit.FileBytes,
 		Now: n.clock.Now, ReservedBytes: n.auditReserveBytes})
-	if err != nil || n.cfg.AuditOutput == "" {
+	if err != nil || n.cfg.Audit.Output == "" {
 		return err
 	}
-	output, err := forward.ParseOutput(n.cfg.AuditOutput)
+	output, err := forward.ParseOutput(n.cfg.Audit.Output)
 	if err != nil {
 		return err
 	}
@@ -32,8 +32,8 @@ func (n *Node) openAudit() (err error) {
 // log and for two more snapshots, but gets at most a quarter of a small disk. An audit log on a disk of
 // its own needs no reserve.
 func (n *Node) auditReserveBytes() int64 {
-	if n.cfg.AuditReserveBytes > 0 {
-		return n.cfg.AuditReserveBytes
+	if n.cfg.Audit.ReserveBytes > 0 {
+		return n.cfg.Audit.ReserveBytes
 	}
 	var raftStat, auditStat unix.Stat_t
 	var fs unix.Statfs_t

@@ -114,7 +114,7 @@ func TestLeaderWithoutAuditLogHandsOver(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	c.Stop(0)
-	c.Configure(0, func(cfg *node.Config) { cfg.AuditReserveBytes = math.MaxInt64 })
+	c.Configure(0, func(cfg *node.Config) { cfg.Audit.ReserveBytes = math.MaxInt64 })
 	c.Start(0)
 	nodetest.Eventually(t, "the peer has its keys, and reports its audit log", func() error {
 		short, cancel := context.WithTimeout(ctx, time.Second)
@@ -141,7 +141,7 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.AuditArchiveEvery = "file://"+dir, time.Second
+		cfg.Archive.URL, cfg.Audit.ArchiveInterval = "file://"+dir, time.Second
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
 	thief := c.Client(nodetest.RolePath("operator"))

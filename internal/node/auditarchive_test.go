@@ -25,7 +25,7 @@ import (
 func newAuditShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.ArchiveSnapshotEvery, cfg.AuditFileBytes, cfg.AuditClearPaths = "file://"+dir, 2*time.Second, 4<<10, true
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval, cfg.Audit.FileBytes, cfg.Audit.ClearPaths = "file://"+dir, 2*time.Second, 4<<10, true
 	}})
 }
 

@@ -103,8 +103,8 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 			}
 			archive, bad, clock := strings.Join(addresses, ","), addresses[0], &clock{}
 			c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-				cfg.Archive, cfg.ArchiveQuorum, cfg.ArchiveSnapshotEvery = archive, 2, 10_000*3600e9
-				cfg.AuditFileBytes, cfg.Now = 4<<10, clock.now
+				cfg.Archive.URL, cfg.Archive.Quorum, cfg.Archive.SnapshotInterval = archive, 2, 10_000*3600e9
+				cfg.Audit.FileBytes, cfg.Now = 4<<10, clock.now
 				withMetrics(i, cfg)
 			}})
 			a, err := backup.OpenArchive(ctx, archive, t.TempDir())

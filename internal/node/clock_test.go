@@ -19,7 +19,7 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	var clocks [3]clock
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-		cfg.Archive, cfg.Now = "file://"+dir, clocks[i].now
+		cfg.Archive.URL, cfg.Now = "file://"+dir, clocks[i].now
 	}})
 	leader := c.WaitLeader()
 	su := c.Client(nodetest.RolePath("superuser"), leader)

@@ -43,7 +43,7 @@ type adminKeyManager struct {
 }
 
 func (k adminKeyManager) SubmitRecoveryShare(ctx context.Context, share types.SubmitShareRequest) (types.SubmitShareResponse, error) {
-	if _, _, formed := k.n.cluster.Identity(); !formed && k.n.cfg.RestoreLatest {
+	if _, _, formed := k.n.cluster.Identity(); !formed && k.n.cfg.Archive.RestoreLatest {
 		return k.n.coldStart.SubmitShare(share)
 	}
 	return k.Manager.SubmitRecoveryShare(ctx, share)

@@ -22,7 +22,7 @@ import (
 func newShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval = "file://"+dir, 2*time.Second
 	}})
 }
 
@@ -37,7 +37,7 @@ func loseDisks(t *testing.T, c *nodetest.Cluster) {
 		if err := os.RemoveAll(c.DataDir(i)); err != nil {
 			t.Fatal(err)
 		}
-		c.Configure(i, func(cfg *node.Config) { cfg.RestoreLatest = true })
+		c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatest = true })
 	}
 }
 
@@ -143,7 +143,7 @@ func TestSlowColdStartWithShares(t *testing.T) {
 	for i := range 3 {
 		c.StopKeeper(i)
 		c.StartKeeper(i)
-		c.Configure(i, func(cfg *node.Config) { cfg.Archive = "file://" + early })
+		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL = "file://" + early })
 	}
 	startAll(c)
 	wantColdStartError(t, c, 0, "the Keepers have not the shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
@@ -195,7 +195,7 @@ func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 	waitShipped(t, one, openArchive(t, dir))
 	loseDisks(t, one)
 	two := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.RestoreLatest = "file://"+dir, true
+		cfg.Archive.URL, cfg.Archive.RestoreLatest = "file://"+dir, true
 	}})
 	wantColdStartError(t, two, 0, "the Keepers have not the shares")
 	keeper := two.Client(nodetest.RolePath("restore"), 0)
@@ -320,7 +320,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 			test.setUp(at)
 			loseDisks(t, c)
 			for i := range 3 {
-				c.Configure(i, func(cfg *node.Config) { cfg.Archive = "file://" + at })
+				c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL = "file://" + at })
 			}
 			before := len(listArchive(t, at))
 			startAll(c)
@@ -339,7 +339,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	t.Run("without the setting", func(t *testing.T) { // a new cluster is formed
 		loseDisks(t, c)
 		for i := range 3 {
-			c.Configure(i, func(cfg *node.Config) { cfg.RestoreLatest, cfg.Archive = false, "file://"+root })
+			c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.URL = false, "file://"+root })
 		}
 		startAll(c)
 		c.WaitLeader()

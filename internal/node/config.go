@@ -29,39 +29,60 @@ type Config struct {
 	// ID is this peer's permanent name: the last segment of its SPIFFE id /spike/nexus/<id>. It
 	// stays the same when the address changes.
 	ID string
-	// DataDir is the directory of the Raft log, of the snapshots, and, unless AuditDir is set, of
+	// DataDir is the directory of the Raft log, of the snapshots, and, unless Audit.Dir is set, of
 	// the audit log. Apart from the audit log and the names of peers, it holds only ciphertext.
 	DataDir string
-	// AuditDir is the directory of the audit log. The default is DataDir/audit.
-	AuditDir string
-	// AuditClearPaths writes paths into audit records in plaintext. Paths are names of secrets, so
-	// the default is a keyed hash.
-	AuditClearPaths bool
-	// AuditFileBytes is the size at which an audit file is closed.
-	AuditFileBytes int64
-	// AuditReserveBytes is the space that the audit log leaves free on its disk, for Raft. 0 means
-	// automatic: see Node.auditReserveBytes.
-	AuditReserveBytes int64
-	// AuditArchiveEvery is the time after which an audit file with new records is closed and archived.
-	AuditArchiveEvery time.Duration
-	// AuditOutput is where a log collector gets a copy of the audit records: see package internal/audit/forward.
-	// If it is empty, there is no copy.
-	AuditOutput string
+	// MetricsListen is the address of metrics and probes. It serves plain HTTP without secrets. If
+	// it is empty, there are no metrics.
+	MetricsListen string
+	// Development marks a development cluster, whose identities may come from the authority of
+	// "spikectl dev". Anywhere else that raises an alarm.
+	Development bool
+	// LogLevel is debug, info, warn or error.
+	LogLevel string
+	// BackendStore exists only to refuse SPIKE's stores "lite" and "memory".
+	BackendStore string
+
+	API      APIConfig
+	Cluster  ClusterConfig
+	Identity IdentityConfig
+	Keys     KeysConfig
+	Audit    AuditConfig
+	Archive  ArchiveConfig
+	Initial  InitialSettings
+
+	// MemoryLimit is the memory that this process may use, in bytes; 0 if it is not known. The program
+	// reads it from the system at its start.
+	MemoryLimit uint64
+	// Now, if not nil, is the clock. Tests use it to avoid waiting.
+	Now func() time.Time
+}
+
+// APIConfig holds the settings of the port for clients.
+type APIConfig struct {
 	// Listen is the address of the API.
 	Listen string
+	// Listener, if not nil, replaces Listen. It is for programs that run several peers in one process.
+	Listener net.Listener
 	// SharedAddresses are the networks of load balancers that pass TLS through to Listen, and of
 	// other addresses that stand for many clients, comma-separated. There, the limits for the
 	// handshakes of one address do not apply.
 	SharedAddresses string
-	// PeerListen is the address for connections from other peers.
-	PeerListen string
-	// Advertise is the host:port at which other peers reach PeerListen. The default is this peer's
+	// DrainGrace is the time for which a drained peer still serves while its readiness already
+	// fails. It must be longer than load balancers need to notice.
+	DrainGrace time.Duration
+}
+
+// ClusterConfig holds the settings of Raft and of the membership.
+type ClusterConfig struct {
+	// Listen is the address for connections from other peers.
+	Listen string
+	// Listener, if not nil, replaces Listen. It is for programs that run several peers in one process.
+	Listener net.Listener
+	// Advertise is the host:port at which other peers reach Listen. The default is this peer's
 	// entry in Peers. If the cluster has a different address, it is updated there.
 	Advertise string
-	// MetricsListen is the address of metrics and probes. It serves plain HTTP without secrets. If
-	// it is empty, there are no metrics.
-	MetricsListen string
-	// Peers are the peers that form a new cluster, including this one: id=host:port of PeerListen,
+	// Peers are the peers that form a new cluster, including this one: id=host:port of Listen,
 	// comma-separated. All peers need the same list.
 	Peers string
 	// Join are some peers of an existing cluster that this peer joins, written like Peers. An
@@ -70,23 +91,20 @@ type Config struct {
 	// AutoJoin is a pattern for ids, such as nexus-*. New peers whose ids match it join, and get a
 	// vote, without an operator. Set the same value on all peers.
 	AutoJoin string
-	// Keepers are the Keepers as name=https://host:port, comma-separated. URLs without a name, as
-	// in SPIKE, are named keeper-1, keeper-2, … in order.
-	Keepers string
-	// KeeperInterval is the time between refills of the Keepers.
-	KeeperInterval time.Duration
-	// MaxVersions is the number of versions that a new secret keeps. It only sets the initial value
-	// of the cluster's setting.
-	MaxVersions int
-	// WireRecovery permits plaintext shares in answers to 'operator recover' on the SPIKE protocol.
-	// It only sets the initial value of the cluster's setting.
-	WireRecovery bool
-	// StateLimit is the largest size of the replicated state in bytes. It only sets the initial
-	// value of the cluster's setting.
-	StateLimit int64
-	// RetryWindow is the number of changes whose results are kept. A retry of such a change gets
-	// its result and is not applied again. It only sets the initial value of the cluster's setting.
-	RetryWindow int
+	// DeadPeerAfter is how long a peer may be unreachable before the leader removes it; 0 means never.
+	// No voter is removed if fewer than MinVoters would remain. Set the same values on all peers.
+	DeadPeerAfter time.Duration
+	MinVoters     int
+	// Heartbeat is the time without a leader after which a peer starts an election. The other Raft
+	// timeouts are derived from it.
+	Heartbeat time.Duration
+	// SnapshotBytes is the size of new log entries that causes a snapshot. After a snapshot of more than
+	// 16 MiB, the next one follows when the log has grown by half that snapshot's size.
+	SnapshotBytes int64
+}
+
+// IdentityConfig holds the source of this peer's SVID, and the trust domains that it accepts.
+type IdentityConfig struct {
 	// Trust domains for each kind of identity, comma-separated.
 	TrustRoot          string // default for the kinds below
 	TrustRootNexus     string
@@ -98,65 +116,84 @@ type Config struct {
 	EndpointSocket string
 	// SVIDTimeout is the longest wait for the first SVID.
 	SVIDTimeout time.Duration
-	// BackendStore exists only to refuse SPIKE's stores "lite" and "memory".
-	BackendStore string
-	// DeadPeerAfter is the time of silence after which the leader removes a peer; 0 means never. No
-	// voter is removed if fewer than MinVoters would remain. Set the same values on all peers.
-	DeadPeerAfter time.Duration
-	MinVoters     int
-	// Archive is the address for snapshots and the committed log: file:///DIRECTORY or
+}
+
+// KeysConfig holds the settings of the key manager.
+type KeysConfig struct {
+	// Keepers are the Keepers as name=https://host:port, comma-separated. URLs without a name, as
+	// in SPIKE, are named keeper-1, keeper-2, … in order.
+	Keepers string
+	// RefillInterval is the time between refills of the Keepers.
+	RefillInterval time.Duration
+	// MaxAge is the age at which the leader rotates a key automatically; 0 means never. Set the
+	// same value on all peers.
+	MaxAge time.Duration
+}
+
+// AuditConfig holds the settings of the audit log.
+type AuditConfig struct {
+	// Dir is the directory of the audit log. The default is audit in Config.DataDir.
+	Dir string
+	// ClearPaths writes paths into audit records in plaintext. Paths are names of secrets, so
+	// the default is a keyed hash.
+	ClearPaths bool
+	// FileBytes is the size at which an audit file is closed.
+	FileBytes int64
+	// ReserveBytes is the space that the audit log leaves free on its disk, for Raft. With 0, the peer
+	// computes it from the size of the state.
+	ReserveBytes int64
+	// ArchiveInterval is the time after which an audit file with new records is closed and archived.
+	ArchiveInterval time.Duration
+	// Output is where a log collector gets a copy of the audit records: see package audit/forward.
+	// If it is empty, there is no copy.
+	Output string
+}
+
+// ArchiveConfig holds the settings of backups. Set the same values on all peers.
+type ArchiveConfig struct {
+	// URL is the address for snapshots and the committed log: file:///DIRECTORY or
 	// s3://BUCKET/PREFIX?options, or several of them, comma-separated. If it is empty, there is no
-	// archive. Set the same value on all peers.
-	Archive string
-	// ArchiveQuorum is the number of stores in Archive that must have what is archived. It is at least
-	// a majority, which 0 means. Set the same value on all peers.
-	ArchiveQuorum int
-	// ArchiveSnapshotEvery is the age of the newest snapshot in the archive at which the next is
+	// archive.
+	URL string
+	// Quorum is the number of backends in URL that must have what is archived. It is at least
+	// a majority, which 0 means.
+	Quorum int
+	// SnapshotInterval is the age of the newest snapshot in the archive at which the next is
 	// taken, if anything has changed.
-	ArchiveSnapshotEvery time.Duration
+	SnapshotInterval time.Duration
 	// RestoreLatest starts a cluster whose peers are all empty with the newest state of the
-	// archive, instead of an empty state. Set it on all peers. It has no effect on a peer with
-	// data.
+	// archive, instead of an empty state. It has no effect on a peer with data.
 	RestoreLatest bool
 	// Rehearsal keeps this peer from writing to the archive. With RestoreLatest, the restored cluster is
 	// a rehearsal permanently. The peers of such a cluster do not need the setting.
 	Rehearsal bool
-	// KeyMaxAge is the age at which the leader rotates a key automatically; 0 means never. Set the
-	// same value on all peers.
-	KeyMaxAge time.Duration
-	// DrainGrace is the time for which a drained peer still serves while its readiness already
-	// fails. It must be longer than load balancers need to notice.
-	DrainGrace time.Duration
-	// Development says that this is a development cluster, whose identities may come from the
-	// authority of "spikectl dev". Anywhere else that raises an alarm.
-	Development bool
-	// LogLevel is debug, info, warn or error.
-	LogLevel string
-	// Heartbeat is the time without a leader after which a peer starts an election. The other Raft
-	// timeouts are derived from it.
-	Heartbeat time.Duration
-	// SnapshotBytes is the size of new log entries that causes a snapshot. After a snapshot of more than
-	// 16 MiB, the next one follows when the log has grown by half that snapshot's size.
-	SnapshotBytes int64
+}
 
-	// APIListener and PeerListener, if not nil, replace the addresses above. They are for programs
-	// that run several peers in one process.
-	APIListener, PeerListener net.Listener
-	// MemoryLimit is the memory that this process may use, in bytes; 0 if it is not known. The program
-	// reads it from the system at its start.
-	MemoryLimit uint64
-	// Now, if not nil, is the clock. Tests use it to avoid waiting.
-	Now func() time.Time
+// InitialSettings holds the first values of the replicated settings. They are read only when a new
+// cluster is created. Afterwards, 'spikectl cluster settings' changes them.
+type InitialSettings struct {
+	// MaxVersions is the number of versions that a new secret keeps.
+	MaxVersions int
+	// SpikeRecovery permits plaintext shares in responses to 'operator recover' on the SPIKE protocol.
+	SpikeRecovery bool
+	// StateLimit is the largest size of the replicated state in bytes.
+	StateLimit int64
+	// RetryWindow is the number of changes whose results are kept. A retry of such a change gets
+	// its result and is not applied again.
+	RetryWindow int
 }
 
 // DefaultConfig returns the default settings.
 func DefaultConfig() Config {
 	return Config{
-		ID: "nexus-1", DataDir: "spike-data", AuditFileBytes: 64 << 20, AuditArchiveEvery: 45 * time.Second,
-		Listen: ":8553", PeerListen: ":8555",
-		KeeperInterval: 5 * time.Minute, MaxVersions: 10, StateLimit: 1 << 30, RetryWindow: 1 << 18,
-		TrustRoot: "spike.ist", SVIDTimeout: 30 * time.Second, LogLevel: "info", DrainGrace: 5 * time.Second, MinVoters: 3,
-		ArchiveSnapshotEvery: time.Hour, Heartbeat: 500 * time.Millisecond, SnapshotBytes: 16 << 20,
+		ID: "nexus-1", DataDir: "spike-data", LogLevel: "info",
+		API:      APIConfig{Listen: ":8553", DrainGrace: 5 * time.Second},
+		Cluster:  ClusterConfig{Listen: ":8555", MinVoters: 3, Heartbeat: 500 * time.Millisecond, SnapshotBytes: 16 << 20},
+		Identity: IdentityConfig{TrustRoot: "spike.ist", SVIDTimeout: 30 * time.Second},
+		Keys:     KeysConfig{RefillInterval: 5 * time.Minute},
+		Audit:    AuditConfig{FileBytes: 64 << 20, ArchiveInterval: 45 * time.Second},
+		Archive:  ArchiveConfig{SnapshotInterval: time.Hour},
+		Initial:  InitialSettings{MaxVersions: 10, StateLimit: 1 << 30, RetryWindow: 1 << 18},
 	}
 }
 
@@ -175,57 +212,57 @@ func (c *Config) Validate() error {
 	if c.DataDir == "" {
 		return c.wrong("data-dir", "a peer needs a directory of its own")
 	}
-	if c.AuditReserveBytes < 0 {
+	if c.Audit.ReserveBytes < 0 {
 		return c.wrong("audit-reserve-bytes", "it is negative")
 	}
-	if c.AuditArchiveEvery < time.Second {
+	if c.Audit.ArchiveInterval < time.Second {
 		return c.wrong("audit-archive-every", "it is shorter than 1s")
 	}
-	if c.AuditOutput != "" {
-		if _, err := forward.ParseOutput(c.AuditOutput); err != nil {
+	if c.Audit.Output != "" {
+		if _, err := forward.ParseOutput(c.Audit.Output); err != nil {
 			return c.wrong("audit-output", "%w", err)
 		}
 	}
-	if c.MaxVersions < 1 || c.MaxVersions > 1000 {
+	if c.Initial.MaxVersions < 1 || c.Initial.MaxVersions > 1000 {
 		return c.wrong("max-versions", "it is not between 1 and 1000")
 	}
-	if c.RetryWindow < 1 || c.RetryWindow > fsm.MaxWindowEntries {
+	if c.Initial.RetryWindow < 1 || c.Initial.RetryWindow > fsm.MaxWindowEntries {
 		return c.wrong("retry-window", "it is not between 1 and %d", fsm.MaxWindowEntries)
 	}
-	if c.Heartbeat < 50*time.Millisecond {
+	if c.Cluster.Heartbeat < 50*time.Millisecond {
 		return c.wrong("heartbeat", "it is shorter than 50ms")
 	}
 	if _, _, err := c.parsePeers(); err != nil {
 		return err
 	}
-	if _, err := path.Match(c.AutoJoin, c.ID); err != nil {
+	if _, err := path.Match(c.Cluster.AutoJoin, c.ID); err != nil {
 		return c.wrong("auto-join", "it is not a pattern")
 	}
-	if c.DeadPeerAfter < 0 {
+	if c.Cluster.DeadPeerAfter < 0 {
 		return c.wrong("dead-peer-after", "it is negative")
 	}
-	if c.MinVoters < 1 {
+	if c.Cluster.MinVoters < 1 {
 		return c.wrong("min-voters", "it is less than 1")
 	}
-	if c.KeyMaxAge != 0 && c.KeyMaxAge < time.Hour {
+	if c.Keys.MaxAge != 0 && c.Keys.MaxAge < time.Hour {
 		return c.wrong("key-max-age", "it is less than 1h: each rotation writes all records anew")
 	}
-	if c.Archive != "" {
-		if err := backup.ValidateArchiveURL(c.Archive); err != nil {
+	if c.Archive.URL != "" {
+		if err := backup.ValidateArchiveURL(c.Archive.URL); err != nil {
 			return c.wrong("archive", "%w", err)
 		}
 	}
-	if err := backup.ValidateQuorum(c.Archive, c.ArchiveQuorum); err != nil {
+	if err := backup.ValidateQuorum(c.Archive.URL, c.Archive.Quorum); err != nil {
 		return c.wrong("archive-quorum", "%w", err)
 	}
-	if c.RestoreLatest && (c.Archive == "" || c.Peers == "") {
+	if c.Archive.RestoreLatest && (c.Archive.URL == "" || c.Cluster.Peers == "") {
 		return c.wrong("restore-latest", "it needs --archive, which it restores from, and --peers, which become the cluster: set both, or remove it")
 	}
-	if c.ArchiveSnapshotEvery < time.Second {
+	if c.Archive.SnapshotInterval < time.Second {
 		return c.wrong("archive-snapshot-every", "it is shorter than 1s")
 	}
-	if c.Advertise != "" {
-		if host, port, err := net.SplitHostPort(c.Advertise); err != nil || host == "" || port == "" {
+	if c.Cluster.Advertise != "" {
+		if host, port, err := net.SplitHostPort(c.Cluster.Advertise); err != nil || host == "" || port == "" {
 			return c.wrong("advertise", "it is not HOST:PORT")
 		}
 	}
@@ -252,15 +289,15 @@ func listenAddress(s string) string {
 }
 
 func (c *Config) auditDir() string {
-	if c.AuditDir != "" {
-		return c.AuditDir
+	if c.Audit.Dir != "" {
+		return c.Audit.Dir
 	}
 	return filepath.Join(c.DataDir, "audit")
 }
 
-// parseSharedAddresses returns the networks in SharedAddresses.
+// parseSharedAddresses returns the networks in API.SharedAddresses.
 func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
-	for item := range strings.SplitSeq(c.SharedAddresses, ",") {
+	for item := range strings.SplitSeq(c.API.SharedAddresses, ",") {
 		if item = strings.TrimSpace(item); item == "" {
 			continue
 		}
@@ -276,18 +313,18 @@ func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
 // parsePeers returns Peers and Join. A new peer that AutoJoin admits and Peers does not name joins those
 // peers. So a cluster can grow while its settings stay the same.
 func (c *Config) parsePeers() (peers, join []cluster.Peer, err error) {
-	if c.Peers == "" && c.Join == "" {
+	if c.Cluster.Peers == "" && c.Cluster.Join == "" {
 		return nil, nil, c.wrong("peers", "name all peers, this one included, the same on each; or set --join to join a cluster")
 	}
-	if peers, err = parsePeerList(c.Peers); err != nil {
+	if peers, err = parsePeerList(c.Cluster.Peers); err != nil {
 		return nil, nil, c.wrong("peers", "%w", err)
 	}
-	if join, err = parsePeerList(c.Join); err != nil {
+	if join, err = parsePeerList(c.Cluster.Join); err != nil {
 		return nil, nil, c.wrong("join", "%w", err)
 	}
 	listed := slices.ContainsFunc(peers, func(p cluster.Peer) bool { return p.ID == c.ID })
-	if fits, _ := path.Match(c.AutoJoin, c.ID); fits && !listed {
-		if c.Advertise == "" {
+	if fits, _ := path.Match(c.Cluster.AutoJoin, c.ID); fits && !listed {
+		if c.Cluster.Advertise == "" {
 			return nil, nil, c.wrong("advertise", "--auto-join admits this peer, and --peers does not name it, so the others need its address")
 		}
 		return nil, append(join, peers...), nil
@@ -314,11 +351,11 @@ type keeperAddress struct{ name, url string }
 
 func (c *Config) parseKeepers() ([]keeperAddress, error) {
 	var list []keeperAddress
-	if c.Keepers == "" {
+	if c.Keys.Keepers == "" {
 		return nil, c.wrong("keepers", "a peer needs Keepers")
 	}
 	seen := map[string]bool{}
-	for i, item := range strings.Split(c.Keepers, ",") {
+	for i, item := range strings.Split(c.Keys.Keepers, ",") {
 		item = strings.TrimSpace(item)
 		name, url, ok := strings.Cut(item, "=")
 		if !ok {
@@ -341,7 +378,7 @@ func (c *Config) TrustDomains() (secret.TrustDomains, error) {
 	var failed error
 	list := func(flag, own string) []string {
 		if own == "" {
-			flag, own = "trust-root", c.TrustRoot
+			flag, own = "trust-root", c.Identity.TrustRoot
 		}
 		var names []string
 		for _, name := range strings.Split(own, ",") {
@@ -354,7 +391,7 @@ func (c *Config) TrustDomains() (secret.TrustDomains, error) {
 		return names
 	}
 	d := secret.TrustDomains{
-		Nexus: list("trust-root-nexus", c.TrustRootNexus), Keeper: list("trust-root-keeper", c.TrustRootKeeper), Pilot: list("trust-root-pilot", c.TrustRootPilot),
-		Bootstrap: list("trust-root-bootstrap", c.TrustRootBootstrap), Lite: list("trust-root-lite", c.TrustRootLite)}
+		Nexus: list("trust-root-nexus", c.Identity.TrustRootNexus), Keeper: list("trust-root-keeper", c.Identity.TrustRootKeeper), Pilot: list("trust-root-pilot", c.Identity.TrustRootPilot),
+		Bootstrap: list("trust-root-bootstrap", c.Identity.TrustRootBootstrap), Lite: list("trust-root-lite", c.Identity.TrustRootLite)}
 	return d, failed
 }

@@ -136,7 +136,7 @@ func (e *doctor) checkDisk() {
 		e.addFinding("disk", RatingGood, detail, "")
 	}
 	var fs unix.Statfs_t
-	need := uint64(e.cfg.StateLimit) * 5 // three snapshots while one is written, and the log
+	need := uint64(e.cfg.Initial.StateLimit) * 5 // three snapshots while one is written, and the log
 	if err := unix.Statfs(dir, &fs); err == nil && fs.Bavail*uint64(fs.Bsize) < need {
 		e.addFinding("disk", RatingWarning, fmt.Sprintf("%.1f GiB are free in %s", float64(fs.Bavail*uint64(fs.Bsize))/(1<<30), dir), fmt.Sprintf("a full state needs %.1f GiB there", float64(need)/(1<<30)))
 	}
@@ -158,7 +158,7 @@ func (e *doctor) checkMemory() {
 		e.addFinding("memory", RatingWarning, "the system refuses to lock it: "+fault.Error(),
 			"raise RLIMIT_MEMLOCK (LimitMEMLOCK) to 64 KiB or more, or turn swap off: keys could reach swap")
 	}
-	problem, advice := describeMemoryShortage(e.cfg.MemoryLimit, uint64(e.cfg.StateLimit))
+	problem, advice := describeMemoryShortage(e.cfg.MemoryLimit, uint64(e.cfg.Initial.StateLimit))
 	if problem != "" {
 		e.addFinding("memory", RatingWarning, problem, advice+", or with --state-limit for a new cluster")
 	}
@@ -169,7 +169,7 @@ func (e *doctor) checkMemory() {
 
 func (e *doctor) checkIdentity() bool {
 	var err error
-	if e.peerTLS, err = openIdentity(e.ctx, e.cfg, true, min(e.cfg.SVIDTimeout, diagnoseTimeout), nil); err != nil {
+	if e.peerTLS, err = openIdentity(e.ctx, e.cfg, true, min(e.cfg.Identity.SVIDTimeout, diagnoseTimeout), nil); err != nil {
 		e.addFinding("identity", RatingBad, err.Error(), "'spikectl spire entries' shows the entry that this peer needs; ports, peers and Keepers are not checked without it")
 		return false
 	}
@@ -197,7 +197,7 @@ func (e *doctor) dialPeer(id, address string) error {
 
 // checkPorts checks that this peer can listen at its addresses, or does so already.
 func (e *doctor) checkPorts() {
-	for _, p := range []struct{ flag, address string }{{"--listen", e.cfg.Listen}, {"--peer-listen", e.cfg.PeerListen}, {"--metrics-listen", e.cfg.MetricsListen}} {
+	for _, p := range []struct{ flag, address string }{{"--listen", e.cfg.API.Listen}, {"--peer-listen", e.cfg.Cluster.Listen}, {"--metrics-listen", e.cfg.MetricsListen}} {
 		if p.address == "" {
 			continue
 		}
@@ -262,16 +262,16 @@ func (e *doctor) checkKeepers() {
 }
 
 func (e *doctor) checkArchive() {
-	if e.cfg.Archive == "" {
+	if e.cfg.Archive.URL == "" {
 		e.addFinding("archive", RatingWarning, "none is configured", "set --archive: without it, the loss of all disks is the loss of all secrets")
 		return
 	}
-	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Rehearsal || rehearsal.IsIncarnation(incarnation) {
+	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Archive.Rehearsal || rehearsal.IsIncarnation(incarnation) {
 		e.addFinding("archive", RatingWarning, "this peer belongs to a rehearsal, which never writes to it",
 			"for production, restore into another directory without --rehearsal")
 		return
 	}
-	stores := backup.SplitBackendURLs(e.cfg.Archive)
+	stores := backup.SplitBackendURLs(e.cfg.Archive.URL)
 	for _, address := range stores {
 		what := "archive"
 		if len(stores) > 1 {

@@ -15,7 +15,7 @@ import (
 )
 
 // Draining takes clients and leadership from a peer, which still votes and replicates. Its
-// readiness fails at once. For Config.DrainGrace it still serves, and closes each connection
+// readiness fails at once. For Config.API.DrainGrace it still serves, and closes each connection
 // after its answer. So load balancers and clients have time to move to other peers. Then it
 // refuses requests with "ask another". A restart ends the drain.
 
@@ -31,7 +31,7 @@ func (n *Node) SetDraining(on bool) {
 	}
 	now := n.now()
 	if n.drainingSince.CompareAndSwap(nil, &now) {
-		n.log.Info("this peer is being drained", "serves for", n.cfg.DrainGrace)
+		n.log.Info("this peer is being drained", "serves for", n.cfg.API.DrainGrace)
 		n.api.EndWatches()
 	}
 }
@@ -40,7 +40,7 @@ func (n *Node) SetDraining(on bool) {
 // is over (closed). A closed peer takes no new requests.
 func (n *Node) DrainState() (leaving, closed bool) {
 	since := n.drainingSince.Load()
-	return since != nil, since != nil && n.now().Sub(*since) >= n.cfg.DrainGrace
+	return since != nil, since != nil && n.now().Sub(*since) >= n.cfg.API.DrainGrace
 }
 
 // PrepareShutdown prepares for Stop. It drains the peer, and hands leadership to the voter with keys
@@ -66,7 +66,7 @@ func (n *Node) PrepareShutdown(ctx context.Context) {
 		return
 	}
 	select {
-	case <-time.After(n.cfg.DrainGrace):
+	case <-time.After(n.cfg.API.DrainGrace):
 	case <-ctx.Done():
 	}
 }

@@ -20,7 +20,7 @@ func TestDrain(t *testing.T) {
 	t.Parallel()
 	grace := time.Hour
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.MetricsListen, cfg.DrainGrace = "127.0.0.1:0", grace
+		cfg.MetricsListen, cfg.API.DrainGrace = "127.0.0.1:0", grace
 	}})
 	ctx := context.Background()
 	su := c.Client(nodetest.RolePath("superuser"), 0, 1, 2)
@@ -89,7 +89,7 @@ func TestDrain(t *testing.T) {
 	})
 	other := (leader + 1) % 3
 	c.Stop(other)
-	c.Configure(other, func(cfg *node.Config) { cfg.DrainGrace = 0 })
+	c.Configure(other, func(cfg *node.Config) { cfg.API.DrainGrace = 0 })
 	c.Start(other)
 	c.WaitReady()
 	if err := su.DrainMember(ctx, id(other)); err != nil {
@@ -132,7 +132,7 @@ func TestDrain(t *testing.T) {
 // serve, not to the one without keys. It serves until it stops.
 func TestPrepareShutdown(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
 	for i := range 3 {
 		c.StopKeeper(i)
 	}

@@ -29,7 +29,7 @@ func wantMatch(t *testing.T, output, pattern string) []string {
 func TestLongHintAboutACutAuditFile(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.AuditFileBytes = 4 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Audit.FileBytes = 4 << 10 }})
 	fillAudit(t, c, 0)
 	c.Stop(0)
 	file := closedFiles(t, c, 0)[0]
@@ -40,7 +40,7 @@ func TestLongHintAboutACutAuditFile(t *testing.T) {
 	if err := os.Truncate(file, info.Size()-10); err != nil {
 		t.Fatal(err)
 	}
-	c.Configure(0, func(cfg *node.Config) { cfg.Archive = archive })
+	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL = archive })
 	c.Start(0)
 	advice := awaitLine(t, c, "which records are in this file", "status")
 	command := wantMatch(t, advice, `'spikectl ([^']+) DIRECTORY'`)[1]
@@ -57,7 +57,7 @@ func TestLongHintAboutAnArchiveBehind(t *testing.T) {
 	server := s3server.Start(t)
 	server.Bucket(t, "behind")
 	proxy := server.Proxy(t, 1)
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = proxy.URL("behind") }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = proxy.URL("behind") }})
 	super := c.Client(nodetest.RolePath("superuser"))
 	rotate(t, super, "audit-path") // succeeds once the level has risen
 	saveSnapshots(t, super, 1)
@@ -82,11 +82,11 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	direct, proxy := server.Bucket(t, "ignorant"), server.Proxy(t, 1)
 	proxy.IgnoreConditions(t)
 	address := proxy.URL("ignorant")
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive = direct }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = direct }})
 	saveSnapshots(t, c.Client(nodetest.RolePath("superuser")), 1)
 	c.Stop(0)
 	moveAside(t, c.DataDir(0))
-	c.Configure(0, func(cfg *node.Config) { cfg.Archive, cfg.RestoreLatest = address, true })
+	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatest = address, true })
 	c.Start(0)
 	advice := awaitLine(t, c, "cannot say who was first", "status")
 	wantMatch(t, followHint(t, c, advice, "snapshot probe", "URL", address), `conditional writes +no\n`)

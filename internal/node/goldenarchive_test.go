@@ -70,7 +70,7 @@ func writeGoldenArchive(t *testing.T, dir string) {
 		}
 	}
 	work := t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + work }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + work }})
 	a := openArchive(t, work)
 	super := c.Client(nodetest.RolePath("superuser"))
 	var want golden

@@ -60,7 +60,7 @@ func TestLongHintsAboutABucket(t *testing.T) {
 	proxy := server.Proxy(t, 1)
 	direct, address := server.Bucket(t, "hints"), proxy.URL("hints")
 	clock := &clock{}
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive, cfg.Now = address, clock.now }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Now = address, clock.now }})
 	shown := func(words string, args ...string) (output string) {
 		t.Helper()
 		nodetest.Eventually(t, words, func() error {

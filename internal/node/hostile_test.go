@@ -40,7 +40,7 @@ func (forgingCipher) Tag(string) ([]byte, error) {
 func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir }})
 	a := openArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
 	put(t, super, "a/1", "before")

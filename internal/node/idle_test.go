@@ -16,7 +16,7 @@ import (
 func TestIdleClientBesideBusyOnes(t *testing.T) {
 	t.Parallel()
 	const window = 8
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, c *node.Config) { c.RetryWindow = window }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: func(_ int, c *node.Config) { c.Initial.RetryWindow = window }})
 	idle, busy := c.Client("/spike/pilot/role/superuser"), c.Client("/spike/pilot/role/superuser")
 	value := map[string]string{"v": "x"}
 	if _, err := idle.List(t.Context(), types.ListRequest{}); err != nil { // gives the client the index for its next write id

@@ -53,7 +53,7 @@ func get(t *testing.T, c *client.Client, path string) string {
 // snapshots, audit files and markers for canaries in several encodings.
 func TestNoPlaintextOnDisk(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 8 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 8 << 10 }})
 	su := c.Client(nodetest.RolePath("superuser"))
 	const value, path, key, policyName, pattern = "canaryvalue7d1f", "canarypath/7d1f", "canarykey7d1f", "canarypolicy7d1f", "canarypattern/7d1f"
 	for i := range 50 { // enough to cause snapshots
@@ -185,7 +185,7 @@ func TestSlowSealedLeaderTransfersLeadership(t *testing.T) {
 // the same index.
 func TestStateHashesAreEqualOnEveryPeer(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 16 << 10 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 16 << 10 }})
 	stop := make(chan struct{})
 	var writers sync.WaitGroup
 	var acked atomic.Int64
@@ -294,7 +294,7 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 // Invariant 5: concurrent writes never lose an acknowledged one.
 func TestNoLostUpdates(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.MaxVersions = 1000 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Initial.MaxVersions = 1000 }})
 	const writers, each = 16, 12
 	var wg sync.WaitGroup
 	var mu sync.Mutex

@@ -123,7 +123,7 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 // count on them when it drops its own. Until the peer stops, no operator may seal it either.
 func TestKeysOfLeavingPeersCountAsLast(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
 	su := c.Client(nodetest.RolePath("superuser"))
 	c.StopKeeper(0)
 	c.StopKeeper(1)

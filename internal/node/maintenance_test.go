@@ -35,8 +35,8 @@ func newMaintainedCluster(t *testing.T, change func(*node.Config)) (c *nodetest.
 	t.Helper()
 	dir, time = t.TempDir(), &clock{}
 	c = nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.Now = "file://"+dir, time.now
-		cfg.ArchiveSnapshotEvery = 10_000 * 3600e9 // only the tests, which advance this clock, cause snapshots
+		cfg.Archive.URL, cfg.Now = "file://"+dir, time.now
+		cfg.Archive.SnapshotInterval = 10_000 * 3600e9 // only the tests, which advance this clock, cause snapshots
 		if change != nil {
 			change(cfg)
 		}
@@ -463,7 +463,7 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 	clock := &clock{}
 	// One peer and no scheduled drills: a new leader would prune again, and a schedule would add drills.
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.Now = proxy.URL("care"), clock.now
+		cfg.Archive.URL, cfg.Now = proxy.URL("care"), clock.now
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
 	settings := types.SettingsRequest{KeepMinimum: ptr(uint32(1)), ArchiveDrillSeconds: ptr(uint64(0))}

@@ -49,7 +49,7 @@ func moveAside(t *testing.T, dir string) string {
 // newClusterWithSecret starts a cluster in which every peer has the secret that wantSecret reads.
 func newClusterWithSecret(t *testing.T) *nodetest.Cluster {
 	t.Helper()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.DrainGrace = 0 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
 	put(t, c.Client(nodetest.RolePath("superuser")), "kept", "value")
 	equalHashes(t, c, 0, 1, 2)
 	return c
@@ -189,7 +189,7 @@ func TestLongHintAboutARefusedColdStart(t *testing.T) {
 	stopPeers(c)
 	moveAside(t, c.DataDir(0))
 	for i := range 3 {
-		c.Configure(i, func(cfg *node.Config) { cfg.Archive, cfg.RestoreLatest = archive, true })
+		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatest = archive, true })
 	}
 	// The third peer starts late, because the answer of a leader replaces this hint.
 	c.Start(0)

@@ -67,7 +67,7 @@ func TestMetricsAreDocumented(t *testing.T) {
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(i int, c *node.Config) {
 		withMetrics(i, c)
-		c.Archive = "file://" + dir + "/a,file://" + dir + "/b"
+		c.Archive.URL = "file://" + dir + "/a,file://" + dir + "/b"
 	}})
 	var text string
 	nodetest.Eventually(t, "the background has looked", func() error {

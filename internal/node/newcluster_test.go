@@ -62,7 +62,9 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 
 	for i := range 3 {
 		c.Stop(i)
-		c.Configure(i, func(cfg *node.Config) { cfg.RestoreLatest, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new") })
+		c.Configure(i, func(cfg *node.Config) {
+			cfg.Archive.RestoreLatest, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new")
+		})
 	}
 	startAll(c)
 	waitAllPeersInSync(t, c)
@@ -82,7 +84,7 @@ func TestUnreachableArchiveDoesNotBlockBootstrap(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive = "s3://bucket?" + url.Values{"endpoint": {"https://" + silent.Addr().String()}, "region": {"x"}, "credentials": {credentials}}.Encode()
+		cfg.Archive.URL = "s3://bucket?" + url.Values{"endpoint": {"https://" + silent.Addr().String()}, "region": {"x"}, "credentials": {credentials}}.Encode()
 	}})
 	c.Bootstrap()
 }

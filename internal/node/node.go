@@ -108,7 +108,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 		}
 	}()
 
-	links, err := openIdentity(ctx, cfg, false, cfg.SVIDTimeout, log)
+	links, err := openIdentity(ctx, cfg, false, cfg.Identity.SVIDTimeout, log)
 	if err != nil {
 		return nil, err
 	}
@@ -154,7 +154,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	}
 	go n.closeDoneOnFailure() // runs until the cluster is shut down
 	close(n.started)
-	log.Info("the peer listens", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.PeerListen, "version", version.Release)
+	log.Info("the peer listens", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
 	return n, nil
 }
 
@@ -167,7 +167,7 @@ func (n *Node) createServices() (err error) {
 	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, AuditLog: n.audit, Self: secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
 		Clock:       n.clock,
 		Outcomes:    n.outcomeTracker,
-		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Scheduler: long, AuditPlaintextPaths: n.cfg.AuditClearPaths})
+		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Scheduler: long, AuditPlaintextPaths: n.cfg.Audit.ClearPaths})
 	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
 	n.stateChecker = statecheck.New(statecheck.Config{Machine: n.machine, Transport: link, OtherMemberIDs: memberStatus{n}.OtherIDs, Now: n.now, Logger: n.log})
 
@@ -175,17 +175,17 @@ func (n *Node) createServices() (err error) {
 	if err := os.RemoveAll(spool); err != nil { // left by a crash
 		return err
 	}
-	n.backup = backup.New(n.ctx, backup.Config{PeerID: n.cfg.ID, ArchiveURL: n.cfg.Archive, Quorum: n.cfg.ArchiveQuorum, SpoolDir: spool, AuditDir: n.cfg.auditDir(), SnapshotInterval: n.cfg.ArchiveSnapshotEvery,
-		LogCompactionBytes: n.cfg.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Auditor: n.store, Transport: link, LeaderArchiveStatus: n.leaderArchiveStatus,
-		AuditRotateInterval: n.cfg.AuditArchiveEvery, RotateAudit: n.audit.Rotate,
+	n.backup = backup.New(n.ctx, backup.Config{PeerID: n.cfg.ID, ArchiveURL: n.cfg.Archive.URL, Quorum: n.cfg.Archive.Quorum, SpoolDir: spool, AuditDir: n.cfg.auditDir(), SnapshotInterval: n.cfg.Archive.SnapshotInterval,
+		LogCompactionBytes: n.cfg.Cluster.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Auditor: n.store, Transport: link, LeaderArchiveStatus: n.leaderArchiveStatus,
+		AuditRotateInterval: n.cfg.Audit.ArchiveInterval, RotateAudit: n.audit.Rotate,
 		CheckKeyChangeAllowed: func() error { return n.keyManager.CheckKeyChangeAllowed() }, Now: n.clock.Now, Logger: n.log,
-		IsTimeKnown: n.clock.IsKnown, Rehearsal: n.cfg.Rehearsal})
+		IsTimeKnown: n.clock.IsKnown, Rehearsal: n.cfg.Archive.Rehearsal})
 	n.auditSearch = search.New(search.Config{Dir: n.cfg.auditDir(), Transport: link, MemberIDs: n.memberIDs, Replica: n.replica,
 		Keys: replica.Keys{Seal: n.seal}, Archive: n.backup, Incarnation: n.incarnation,
 		IsReconciled: n.anchor.IsReconciled, Scheduler: new(timeslice.Scheduler)})
 	n.keyManager, err = keymanager.New(n.ctx, keymanager.Config{PeerID: n.cfg.ID, DataDir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Store: n.store, Members: memberStatus{n}, Transport: link, Scheduler: long,
 		Incarnation: n.incarnation, CheckMayUnseal: n.checkMayUnseal, BeforeServing: n.anchor.Reconcile, CheckInitAllowed: n.backup.CheckInitAllowed,
-		KeeperRefillInterval: n.cfg.KeeperInterval, KeyMaxAge: n.cfg.KeyMaxAge, QuorumTime: n.clock.Agreed,
+		KeeperRefillInterval: n.cfg.Keys.RefillInterval, KeyMaxAge: n.cfg.Keys.MaxAge, QuorumTime: n.clock.Agreed,
 		Now: n.now, Logger: n.log})
 	if err != nil {
 		return err
@@ -235,23 +235,23 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 	if err != nil {
 		return err
 	}
-	listener := n.cfg.PeerListener
+	listener := n.cfg.Cluster.Listener
 	if listener == nil {
-		if listener, err = net.Listen("tcp", listenAddress(n.cfg.PeerListen)); err != nil {
+		if listener, err = net.Listen("tcp", listenAddress(n.cfg.Cluster.Listen)); err != nil {
 			return fmt.Errorf("the peer link cannot listen: %w", err)
 		}
 	}
 	n.memberChanges = make(chan membershipChange, 1024)
 	n.cluster, err = cluster.Start(ctx, cluster.Config{
-		ID: n.cfg.ID, Dir: raftDir(n.cfg.DataDir), Listener: listener, Peers: list, Join: join, Advertise: n.cfg.Advertise,
-		ColdStart: n.cfg.RestoreLatest && len(list) > 0, RestoreSource: coldStartOrigin{n}, AutoJoin: n.cfg.AutoJoin, AutoAddPeer: n.autoAddPeer,
-		DeadAfter: n.cfg.DeadPeerAfter, MinVoters: n.cfg.MinVoters, RemoveDead: n.removeDeadPeer, OnMembersChanged: n.queueMembershipChange,
+		ID: n.cfg.ID, Dir: raftDir(n.cfg.DataDir), Listener: listener, Peers: list, Join: join, Advertise: n.cfg.Cluster.Advertise,
+		ColdStart: n.cfg.Archive.RestoreLatest && len(list) > 0, RestoreSource: coldStartOrigin{n}, AutoJoin: n.cfg.Cluster.AutoJoin, AutoAddPeer: n.autoAddPeer,
+		DeadAfter: n.cfg.Cluster.DeadPeerAfter, MinVoters: n.cfg.Cluster.MinVoters, RemoveDead: n.removeDeadPeer, OnMembersChanged: n.queueMembershipChange,
 		FormatLevels: func() (knows, uses uint32) { return fsm.Level, n.machine.View().Level() },
 		Security:     links, StateMachine: stateMachineAdapter{n.machine}, Logger: n.log.With("part", "cluster"),
-		Timing: cluster.Timing{Heartbeat: n.cfg.Heartbeat, Election: n.cfg.Heartbeat,
+		Timing: cluster.Timing{Heartbeat: n.cfg.Cluster.Heartbeat, Election: n.cfg.Cluster.Heartbeat,
 			// A third of an SVID's life, so that connections are replaced before a certificate ends.
 			MaxConnAge: min(max(time.Until(n.identitySource.Expiry())/3, time.Second), 30*time.Minute)},
-		SnapshotBytes: n.cfg.SnapshotBytes,
+		SnapshotBytes: n.cfg.Cluster.SnapshotBytes,
 	})
 	return err
 }
@@ -261,10 +261,10 @@ func (n *Node) serveAPI() error {
 	for _, d := range n.domains.All() {
 		domains[d] = true
 	}
-	listener := n.cfg.APIListener
+	listener := n.cfg.API.Listener
 	if listener == nil {
 		var err error
-		if listener, err = net.Listen("tcp", listenAddress(n.cfg.Listen)); err != nil {
+		if listener, err = net.Listen("tcp", listenAddress(n.cfg.API.Listen)); err != nil {
 			return fmt.Errorf("the API cannot listen: %w", err)
 		}
 	}

@@ -87,7 +87,7 @@ func chownToDirOwner(dir string) error {
 
 // existingAuditDir returns the directory of a stopped peer's audit log, which must exist.
 func existingAuditDir(dataDir, auditDir string) (string, error) {
-	dir := (&Config{DataDir: dataDir, AuditDir: auditDir}).auditDir()
+	dir := (&Config{DataDir: dataDir, Audit: AuditConfig{Dir: auditDir}}).auditDir()
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return "", fmt.Errorf("there is no audit log in %s, and nothing is done off the record: name its directory", dir)
 	}
@@ -131,7 +131,7 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.Report, incar
 	}
 	detail := fmt.Sprintf("cluster %x, incarnation %d, to incarnation %d", report.Cluster, report.Incarnation, incarnation)
 	record := audit.Record{Op: "snapshot.restore", GrantedBy: "recovery shares", Caller: r.Operator, Index: seeding.StateIndex, Detail: detail}
-	auditDir := (&Config{DataDir: r.DataDir, AuditDir: r.AuditDir}).auditDir()
+	auditDir := (&Config{DataDir: r.DataDir, Audit: AuditConfig{Dir: r.AuditDir}}).auditDir()
 	err = runWithOfflineAudit(auditDir, r.ID, record, func() (string, error) { return detail, cluster.Seed(ctx, seeding) })
 	return report, incarnation, errors.Join(err, chownToDirOwner(r.DataDir), chownToDirOwner(auditDir))
 }
@@ -139,7 +139,7 @@ func Restore(ctx context.Context, r RestoreOptions) (report backup.Report, incar
 // runWithOfflineAudit runs do, which changes the data of a peer. It records the intent before, and the
 // outcome after, in the audit log in dir. do returns the details of the outcome.
 func runWithOfflineAudit(dir, peer string, record audit.Record, do func() (string, error)) (err error) {
-	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, MaxFileBytes: DefaultConfig().AuditFileBytes})
+	log, err := audit.Open(audit.Config{Dir: dir, Peer: peer, MaxFileBytes: DefaultConfig().Audit.FileBytes})
 	if err != nil {
 		return err
 	}

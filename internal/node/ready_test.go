@@ -59,7 +59,7 @@ func TestSlowProbes(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		withMetrics(i, cfg)
-		cfg.AuditFileBytes = 1 // one file per record, so that a missing directory is noticed at once
+		cfg.Audit.FileBytes = 1 // one file per record, so that a missing directory is noticed at once
 	}})
 	probes := func(what string, i, ready int, why string) {
 		t.Helper()

@@ -24,7 +24,7 @@ import (
 func archivingPeer(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	return nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.AuditFileBytes = "file://"+dir, 2<<10
+		cfg.Archive.URL, cfg.Audit.FileBytes = "file://"+dir, 2<<10
 	}})
 }
 
@@ -32,7 +32,7 @@ func archivingPeer(t *testing.T, dir string) *nodetest.Cluster {
 func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 	t.Helper()
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.AuditFileBytes = "file://"+dir, 2<<10
+		cfg.Archive.URL, cfg.Audit.FileBytes = "file://"+dir, 2<<10
 	}})
 	c.Stop(0)
 	if err := os.RemoveAll(c.DataDir(0)); err != nil {
@@ -118,7 +118,7 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 				c = restoredPeer(t, dir, shares, true)
 			} else {
 				c = emptyPeer(t, dir)
-				c.Configure(0, func(cfg *node.Config) { cfg.RestoreLatest, cfg.Rehearsal = true, true })
+				c.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.Rehearsal = true, true })
 				c.Start(0)
 				giveShares(t, c, shares)
 			}
@@ -130,7 +130,7 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 				return nil
 			})
 			c.Stop(0)
-			c.Configure(0, func(cfg *node.Config) { cfg.RestoreLatest, cfg.Rehearsal = false, false })
+			c.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.Rehearsal = false, false })
 			c.Start(0)
 			c.WaitReady()
 			_, id, address := c.StartJoiningPeer()
@@ -232,7 +232,7 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	if err := os.RemoveAll(production.DataDir(0)); err != nil {
 		t.Fatal(err)
 	}
-	production.Configure(0, func(cfg *node.Config) { cfg.RestoreLatest = true })
+	production.Configure(0, func(cfg *node.Config) { cfg.Archive.RestoreLatest = true })
 	production.Start(0)
 	wantColdStartError(t, production, 0, "two clusters wrote", "--incarnation")
 }

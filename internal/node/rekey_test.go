@@ -224,13 +224,13 @@ func withKeeperProxies(t *testing.T, peer int, gates *[]*blockingProxy) func(int
 			return
 		}
 		var list []string
-		for _, k := range strings.Split(cfg.Keepers, ",") {
+		for _, k := range strings.Split(cfg.Keys.Keepers, ",") {
 			name, url, _ := strings.Cut(k, "=")
 			g := newBlockingProxy(t, strings.TrimPrefix(url, "https://"))
 			*gates = append(*gates, g)
 			list = append(list, name+"=https://"+g.Addr().String())
 		}
-		cfg.Keepers = strings.Join(list, ",")
+		cfg.Keys.Keepers = strings.Join(list, ",")
 	}
 }
 
@@ -509,7 +509,9 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	c.Stop(other)
 	name := fmt.Sprintf("nexus-%d", other+1)
 	refused("a peer is down", secret.CodeConflict, "peer_unreachable", name, three)
-	c.Configure(other, func(cfg *node.Config) { cfg.Keepers = cfg.Keepers[:strings.LastIndex(cfg.Keepers, ",keeper-4")] })
+	c.Configure(other, func(cfg *node.Config) {
+		cfg.Keys.Keepers = cfg.Keys.Keepers[:strings.LastIndex(cfg.Keys.Keepers, ",keeper-4")]
+	})
 	c.Start(other)
 	c.WaitReady()
 	nodetest.Eventually(t, "the leader reaches it", func() error {

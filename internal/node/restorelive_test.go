@@ -21,7 +21,7 @@ func newArchivingCluster(t *testing.T) (*nodetest.Cluster, *snapshot.Archive, *c
 	t.Helper()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, 2*time.Second
+		cfg.Archive.URL, cfg.Archive.SnapshotInterval = "file://"+dir, 2*time.Second
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
 	rotate(t, super, "audit-path") // succeeds once the level has risen
@@ -153,7 +153,7 @@ func TestRestoreLive(t *testing.T) {
 func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive = "file://" + dir }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir }})
 	super := c.Client(nodetest.RolePath("superuser"))
 	rotate(t, super, "audit-path")
 	put(t, super, "a", "first")
@@ -189,7 +189,7 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 		t.Fatal(err)
 	}
 	proxies := []*s3server.Proxy{server.Proxy(t, 1), server.Proxy(t, 1), server.Proxy(t, 1)}
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive = proxies[i].URL("plan") }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { cfg.Archive.URL = proxies[i].URL("plan") }})
 	waitShipped(t, c, archive)
 	follower := (c.WaitLeader() + 1) % 3
 	super := c.Client(nodetest.RolePath("superuser"), follower)
@@ -230,7 +230,7 @@ func TestSlowRestoreAfterAnUnfinishedRekey(t *testing.T) {
 	dir, gating := t.TempDir(), withKeeperProxies(t, 2, &gates)
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		gating(i, cfg)
-		cfg.Archive = "file://" + dir
+		cfg.Archive.URL = "file://" + dir
 	}})
 	super := c.Client(nodetest.RolePath("superuser"), 0)
 	put(t, super, "a", "first")

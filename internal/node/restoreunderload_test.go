@@ -148,7 +148,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive, cfg.SnapshotBytes = "file://"+dir, 4<<20
+		cfg.Archive.URL, cfg.Cluster.SnapshotBytes = "file://"+dir, 4<<20
 	}})
 	a := openArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
@@ -345,7 +345,7 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		if i < 2 {
-			cfg.Archive, cfg.ArchiveSnapshotEvery = "file://"+dir, time.Hour
+			cfg.Archive.URL, cfg.Archive.SnapshotInterval = "file://"+dir, time.Hour
 		}
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))

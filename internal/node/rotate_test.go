@@ -203,7 +203,7 @@ func TestLongRotationUnderLoad(t *testing.T) {
 // return.
 func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.SnapshotBytes = 1 << 20 }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 1 << 20 }})
 	su := c.Client(nodetest.RolePath("superuser"))
 	if _, err := su.Put(ctx, "a", map[string]string{"v": "1"}, nil); err != nil {
 		t.Fatal(err)
@@ -250,7 +250,7 @@ func TestSlowRotationRefusals(t *testing.T) {
 // The leader rotates keys that are too old automatically, and records it.
 func TestRotationByAge(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.KeyMaxAge = time.Hour }})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Keys.MaxAge = time.Hour }})
 	su := c.Client(nodetest.RolePath("superuser"))
 	list, _ := keyEpochs(t, su, "data")
 	if len(list) != 1 {

@@ -81,7 +81,7 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 		return parse(t, append(arguments, "--config", file)...)
 	}
 	cfg, err := read("# a peer\nid: b\ndata_dir: /data\naudit_clear_paths: yes\nstate_limit: 1_000_000\nkey_max_age: 48h\narchive:\n", "--id", "c")
-	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.AuditClearPaths || cfg.StateLimit != 1000000 || cfg.KeyMaxAge != 48*time.Hour || cfg.Archive != "" {
+	if err != nil || cfg.ID != "c" || cfg.DataDir != "/data" || !cfg.Audit.ClearPaths || cfg.Initial.StateLimit != 1000000 || cfg.Keys.MaxAge != 48*time.Hour || cfg.Archive.URL != "" {
 		t.Errorf("%v, %+v", err, cfg)
 	}
 	if _, err := read(""); err != nil {

@@ -71,7 +71,7 @@ func (n *Node) Status(ctx context.Context) types.Status {
 	wg.Go(func() { out.Peers = n.fetchPeerStatuses(status.Members) })
 	wg.Go(func() { out.Keepers, out.Alarms = n.keyManager.KeeperStatus(asked) })
 	var lost []types.Alarm
-	if st.Committed == nil && (status.Formed || !n.cfg.RestoreLatest) { // otherwise it restores the archive
+	if st.Committed == nil && (status.Formed || !n.cfg.Archive.RestoreLatest) { // otherwise it restores the archive
 		wg.Go(func() { lost = n.backup.ForeignClusterAlarms() })
 	}
 	wg.Wait()

@@ -94,7 +94,7 @@ func (s sequence) environment() []string {
 	}
 	var urls []string
 	a.c.Configure(a.peer, func(cfg *node.Config) {
-		for _, k := range strings.Split(cfg.Keepers, ",") {
+		for _, k := range strings.Split(cfg.Keys.Keepers, ",") {
 			_, url, _ := strings.Cut(k, "=")
 			urls = append(urls, url)
 		}
@@ -138,9 +138,9 @@ const (
 // SDK knows.
 func TestSlowSDK(t *testing.T) {
 	c := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.MaxVersions, cfg.WireRecovery = 3, true
+		cfg.Initial.MaxVersions, cfg.Initial.SpikeRecovery = 3, true
 		// Each call is made only once, so a busy machine must not cause an election.
-		cfg.Heartbeat = 3 * time.Second
+		cfg.Cluster.Heartbeat = 3 * time.Second
 	}})
 	called := map[string]bool{}
 	leader := c.WaitLeader()

@@ -109,7 +109,7 @@ func New(t testing.TB, o Options) *Cluster {
 		all = append(all, fmt.Sprintf("nexus-%d=%s", i+1, pair[1].Addr()))
 	}
 	for i := range o.Peers {
-		c.addPeer(listeners[i], func(cfg *node.Config) { cfg.Peers = strings.Join(all, ",") })
+		c.addPeer(listeners[i], func(cfg *node.Config) { cfg.Cluster.Peers = strings.Join(all, ",") })
 	}
 	for i := range c.peers {
 		c.Start(i)
@@ -134,15 +134,15 @@ func (c *Cluster) addPeer(listeners [2]net.Listener, list func(*node.Config)) {
 	cfg := node.DefaultConfig()
 	cfg.ID = fmt.Sprintf("nexus-%d", i+1)
 	cfg.DataDir = filepath.Join(c.Dir, cfg.ID)
-	cfg.TrustRoot, cfg.Development = TrustDomain, true
-	cfg.Heartbeat = time.Second // keeps the leader stable on a busy machine with the race detector
-	cfg.EndpointSocket = c.WorkloadSocket("/spike/nexus/" + cfg.ID)
-	cfg.APIListener, cfg.PeerListener = listeners[0], listeners[1]
+	cfg.Identity.TrustRoot, cfg.Development = TrustDomain, true
+	cfg.Cluster.Heartbeat = time.Second // keeps the leader stable on a busy machine with the race detector
+	cfg.Identity.EndpointSocket = c.WorkloadSocket("/spike/nexus/" + cfg.ID)
+	cfg.API.Listener, cfg.Cluster.Listener = listeners[0], listeners[1]
 	var keepers []string
 	for _, k := range c.keepers {
 		keepers = append(keepers, k.name+"=https://"+k.address)
 	}
-	cfg.Keepers = strings.Join(keepers, ",")
+	cfg.Keys.Keepers = strings.Join(keepers, ",")
 	list(&cfg)
 	if c.options.Configure != nil {
 		c.options.Configure(i, &cfg)
@@ -159,7 +159,7 @@ func (c *Cluster) StartJoiningPeer() (i int, id, address string) {
 	for _, p := range c.peers {
 		present = append(present, p.cfg.ID+"="+p.peerAddress)
 	}
-	c.addPeer([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) { cfg.Join = strings.Join(present, ",") })
+	c.addPeer([2]net.Listener{Listen(c.T, "127.0.0.1:0"), Listen(c.T, "127.0.0.1:0")}, func(cfg *node.Config) { cfg.Cluster.Join = strings.Join(present, ",") })
 	c.Start(i)
 	return i, c.peers[i].cfg.ID, c.peers[i].peerAddress
 }
@@ -212,15 +212,15 @@ func (c *Cluster) Start(i int) {
 func (c *Cluster) TryStart(i int) (err error) {
 	c.T.Helper()
 	p := c.peers[i]
-	if p.cfg.APIListener == nil {
-		p.cfg.APIListener, p.cfg.PeerListener = Listen(c.T, p.apiAddress), Listen(c.T, p.peerAddress)
+	if p.cfg.API.Listener == nil {
+		p.cfg.API.Listener, p.cfg.Cluster.Listener = Listen(c.T, p.apiAddress), Listen(c.T, p.peerAddress)
 	}
 	p.node, err = node.Start(context.Background(), p.cfg, c.log.With("peer", p.cfg.ID))
 	if err != nil {
-		p.cfg.APIListener.Close()
-		p.cfg.PeerListener.Close()
+		p.cfg.API.Listener.Close()
+		p.cfg.Cluster.Listener.Close()
 	}
-	p.cfg.APIListener, p.cfg.PeerListener = nil, nil
+	p.cfg.API.Listener, p.cfg.Cluster.Listener = nil, nil
 	return err
 }
 
