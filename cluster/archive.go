@@ -11,7 +11,7 @@ import (
 // This file gives an archive of the log its committed commands, in order.
 
 // ErrCompacted: the log no longer has the requested commands, because a snapshot replaced them.
-var ErrCompacted = errors.New("the log does not go back that far any more")
+var ErrCompacted = errors.New("the requested Raft log entries were already compacted")
 
 // Entry is one committed entry of the log. All its commands are applied together.
 type Entry struct {

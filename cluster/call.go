@@ -45,7 +45,7 @@ func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byt
 	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
 	if len(payload) > maxCallBytes || len(kind) > maxCallKindLen {
-		return nil, fmt.Errorf("%w: a call carries at most %d bytes", ErrTooLarge, maxCallBytes)
+		return nil, fmt.Errorf("%w: the payload of a call between peers must be at most %d bytes", ErrTooLarge, maxCallBytes)
 	}
 	if n.ctx.Err() != nil {
 		return nil, ErrStopped
@@ -74,7 +74,7 @@ func (n *Node) Call(ctx context.Context, to, kind string, payload []byte) ([]byt
 	case peerpb.CallResponse_STATUS_UNKNOWN_KIND:
 		return nil, fmt.Errorf("peer %s, call %q: %w", to, kind, ErrNoHandler)
 	case peerpb.CallResponse_STATUS_TOO_LARGE:
-		return nil, fmt.Errorf("peer %s, call %q: the answer is %w", to, kind, ErrTooLarge)
+		return nil, fmt.Errorf("peer %s, call %q: the response is %w", to, kind, ErrTooLarge)
 	case peerpb.CallResponse_STATUS_FOREIGN:
 		return nil, fmt.Errorf("peer %s, call %q: %w", to, kind, ErrForeignData)
 	default:

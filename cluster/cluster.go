@@ -205,7 +205,7 @@ func (c *Config) applyDefaultsAndValidate() error {
 			return err
 		}
 		if i > 0 && peers[i-1].ID == p.ID || p.Address == "" || addresses[p.Address] {
-			return fmt.Errorf("cluster: peer %s is listed twice, has no address, or shares one", p.ID)
+			return fmt.Errorf("cluster: peer %s must be listed once, with an address that no other peer has", p.ID)
 		}
 		addresses[p.Address] = true
 		if p.ID == c.ID {
@@ -223,7 +223,7 @@ func (c *Config) applyDefaultsAndValidate() error {
 			return err
 		}
 		if p.ID == c.ID || p.Address == "" {
-			return fmt.Errorf("cluster: %q, to join, is this peer itself or has no address", p.ID)
+			return fmt.Errorf("cluster: join target %q must be another peer and must have an address", p.ID)
 		}
 	}
 	if !self && (len(c.Join) == 0 || len(c.Peers) > 0) {
@@ -252,7 +252,7 @@ func Start(ctx context.Context, c Config) (_ *Node, err error) {
 		return nil, err
 	}
 	if err := durable.MkdirAll(c.Dir); err != nil {
-		return nil, fmt.Errorf("make the data directory: %w", err)
+		return nil, fmt.Errorf("failed to create the data directory: %w", err)
 	}
 	n := newNode(c)
 	defer func() {

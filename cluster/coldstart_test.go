@@ -321,7 +321,7 @@ func TestSlowColdStartRejectsUnsafeConditions(t *testing.T) {
 		c, v := newTestCluster(t, "n1", "n2", "n3"), newFakeArchive("a")
 		c.restores(v, nil)
 		c.start("n1", "n2")
-		problem(t, c.nodes["n1"], ErrNotReady, "every peer is seen to be empty")
+		problem(t, c.nodes["n1"], ErrNotReady, "every peer has confirmed that it is empty")
 		c.start("n3")
 		c.waitForAllVoters(v)
 	})

@@ -35,7 +35,7 @@ func (n *Node) runLogCompaction() {
 			continue
 		}
 		pause = min(max(2*pause, time.Second), time.Minute)
-		n.log.Warn("a snapshot failed", "error", err, "next try in", pause)
+		n.log.Warn("failed to take a Raft snapshot; retrying", "error", err, "retry_in", pause)
 	}
 }
 

@@ -25,11 +25,11 @@ func (w *watchdog) adjustElectionTimeout(r *raft.Raft) {
 		return
 	}
 	if slower > 1 {
-		w.n.log.Warn("no candidate gets its votes in time, perhaps because of slow disks: elections may take longer from now on", "timeout", slower*t.Election)
+		w.n.log.Warn("elections keep timing out, possibly because of slow disks; increasing the election timeout", "timeout", slower*t.Election)
 	}
 	conf.ElectionTimeout, conf.HeartbeatTimeout = slower*t.Election, slower*t.Heartbeat
 	if err := r.ReloadConfig(conf); err != nil {
-		w.n.log.Error("the election timeout could not be changed", "error", err)
+		w.n.log.Error("failed to change the election timeout", "error", err)
 	}
 }
 

@@ -20,7 +20,7 @@ var (
 	// proposal was certainly not proposed.
 	ErrNotReady = mux.ErrNotReady
 	// ErrOverloaded: the queue of proposals is full. The proposal was certainly not proposed.
-	ErrOverloaded = errors.New("too many proposals wait already; slow down and try again")
+	ErrOverloaded = errors.New("too many writes are queued; slow down and retry")
 	// ErrTooLarge: a size limit was exceeded, and a retry does not help. The proposal was certainly
 	// not proposed.
 	ErrTooLarge = mux.ErrTooLarge
@@ -32,7 +32,7 @@ var (
 	// ErrUnknownPeer: no member has this id.
 	ErrUnknownPeer = mux.ErrUnknownPeer
 	// ErrNoHandler: the called peer has no handler for this kind of call.
-	ErrNoHandler = errors.New("the peer knows no such call")
+	ErrNoHandler = errors.New("the peer has no handler for this call; check that all peers run the same version")
 )
 
 // Errors of Start, and of a peer that stopped by itself.
@@ -49,10 +49,10 @@ var (
 	ErrSuperseded          = membership.ErrSuperseded
 
 	// ErrDiskHung: a write to the Raft log took longer than Timing.DiskTimeout.
-	ErrDiskHung = errors.New("the disk of the Raft log hangs; this peer stops so that another can lead: look at the disk, then start it again")
+	ErrDiskHung = errors.New("a write to the Raft log is hanging; this peer is stopping so that another can lead: check the disk, then restart the peer")
 	// ErrNoProgress: Raft on this peer makes no progress although it could. The peer must be
 	// started again. Its data is intact.
-	ErrNoProgress = errors.New("this peer makes no progress and must be started again")
+	ErrNoProgress = errors.New("Raft makes no progress on this peer; restart the peer")
 )
 
 // Errors of the membership: of changes, of peers that do not form or join, and of work on stopped

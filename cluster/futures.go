@@ -64,6 +64,6 @@ func (f *futureTracker) drain(limit time.Duration) {
 	case <-done:
 	case <-f.lifecycle.raftHung: // they will never be answered
 	case <-t.C:
-		f.lifecycle.log.Warn("proposals are still under way; their outcome stays unknown")
+		f.lifecycle.log.Warn("shutting down with proposals still in flight; their outcome is unknown")
 	}
 }

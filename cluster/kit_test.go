@@ -291,7 +291,7 @@ func manual(_ string, c *Config) {
 func (c *testCluster) elect(id string) *Node {
 	c.t.Helper()
 	for _, n := range c.nodes {
-		eventually(c.t, "Raft runs", peerDirectory{n.members, n}.IsRaftRunning)
+		eventually(c.t, "Raft started", peerDirectory{n.members, n}.IsRaftRunning)
 	}
 	c.nodes[id].transport.Deliver(raft.RPC{
 		Command:  &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}},

@@ -61,6 +61,6 @@ func (w *watchdog) checkFollowerLag(r *raft.Raft) {
 		n.alarms.Clear(alarm.PeerBehind)
 		return
 	}
-	n.alarms.Raise(alarm.PeerBehind, fmt.Sprintf("%s cannot keep up: the peer answers, and still lacks what was committed %v ago. If another peer fails now, writes may wait for it. "+
-		"Look at the link to it and at its disk; while it catches up, write fewer or smaller values, and stop no other peer", strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarm))
+	n.alarms.Raise(alarm.PeerBehind, fmt.Sprintf("follower %s is lagging: it responds, but still lacks entries that were committed %v ago. If another peer fails now, writes may block. "+
+		"Check its network and disk; until it has caught up, reduce the write load and do not stop another peer", strings.Join(behind, ", "), n.cfg.Timing.FollowerLagAlarm))
 }

@@ -66,7 +66,7 @@ func (l *lifecycle) fail(err error) {
 		l.mu.Lock()
 		l.err = err
 		l.mu.Unlock()
-		l.log.Error("this peer stops", "reason", err)
+		l.log.Error("this peer is stopping because of a fatal error", "reason", err)
 		if l.running.Load() {
 			go l.stop()
 		} // otherwise run stops the peer, or Start fails
@@ -92,7 +92,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 		if r := n.raft.Load(); r != nil && r.State() == raft.Leader {
 			tctx, cancel := context.WithTimeout(ctx, 2*n.cfg.Timing.Election)
 			if err := n.TransferLeadership(tctx, ""); err != nil && n.ctx.Err() == nil {
-				n.log.Info("stopping while leader", "reason", err)
+				n.log.Info("failed to transfer leadership before shutdown", "reason", err)
 			}
 			cancel()
 		}
@@ -174,7 +174,7 @@ func (n *Node) closeResources() {
 	}
 	if n.data != nil {
 		if err := n.data.Close(); err != nil {
-			n.log.Error("close the Raft log", "error", err)
+			n.log.Error("failed to close the Raft log", "error", err)
 		}
 	}
 	if n.lock != nil {

@@ -93,7 +93,7 @@ func (l membershipAdapter) ConfigurationIndex() (index uint64, committed bool, e
 		return 0, false, fmt.Errorf("%w: %w", ErrNotReady, err)
 	}
 	if len(list) == 0 || list[0].ConfigurationIndex == 0 {
-		return 0, false, fmt.Errorf("%w: the present configuration is not in the log", ErrNotReady)
+		return 0, false, fmt.Errorf("%w: the current Raft configuration is not in the log", ErrNotReady)
 	}
 	return list[0].ConfigurationIndex, true, nil
 }
@@ -106,7 +106,7 @@ const changeTimeout = 5 * time.Second
 func (l membershipAdapter) Change(ctx context.Context, op raft.ConfigurationChangeCommand, s raft.Server, index uint64) error {
 	n, r := l.n, l.n.raft.Load()
 	if !n.futures.tryAdd() {
-		return fmt.Errorf("%w: this peer stops", ErrNotReady)
+		return fmt.Errorf("%w: this peer is shutting down", ErrNotReady)
 	}
 	var f raft.IndexFuture
 	switch op {
@@ -130,7 +130,7 @@ func (l membershipAdapter) Change(ctx context.Context, op raft.ConfigurationChan
 		case err == nil:
 			return nil
 		case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipTransferInProgress), errors.Is(err, raft.ErrEnqueueTimeout):
-			return fmt.Errorf("%w: this peer does not lead", ErrNoLeader)
+			return fmt.Errorf("%w: this peer is not the leader", ErrNoLeader)
 		case errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown), errors.Is(err, raft.ErrAbortedByRestore):
 			return fmt.Errorf("%w: %w", ErrUnknownOutcome, err)
 		}

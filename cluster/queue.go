@@ -333,7 +333,7 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 	}
 	resp, err := peerpb.NewPeerClient(conn).Propose(ctx, req)
 	if err == nil && len(resp.GetResults()) != len(batch) {
-		err = fmt.Errorf("%d answers to %d proposals", len(resp.GetResults()), len(batch))
+		err = fmt.Errorf("the leader returned %d results for %d proposals", len(resp.GetResults()), len(batch))
 	}
 	if err != nil {
 		for _, it := range batch {
@@ -353,7 +353,7 @@ func (q *proposalQueue) forward(leader string, batch []*proposal) error {
 		case peerpb.Outcome_OUTCOME_TOO_LARGE:
 			it.respond(proposalResult{err: fmt.Errorf("leader %s: %w", leader, ErrTooLarge)})
 		default:
-			it.respond(proposalResult{err: fmt.Errorf("%w: leader %s could not tell", ErrUnknownOutcome, leader)})
+			it.respond(proposalResult{err: fmt.Errorf("%w: leader %s does not know the result", ErrUnknownOutcome, leader)})
 		}
 	}
 	if len(back) == len(batch) {

@@ -40,13 +40,13 @@ func (n *Node) startRaft() error {
 		if err := n.Err(); err != nil { // an error from Restore, or from reading the snapshots
 			return err
 		}
-		return fmt.Errorf("start Raft: %w", err)
+		return fmt.Errorf("failed to start Raft: %w", err)
 	}
 	n.guard.SetRaft(r)
 	n.raft.Store(r)
 	n.leaderNotifier.register(r)
 	id, incarnation, _ := n.Identity()
-	n.log.Info("Raft runs", "cluster", fmt.Sprintf("%x", id), "incarnation", incarnation, "term", r.CurrentTerm(), "last", r.LastIndex())
+	n.log.Info("Raft started", "cluster", fmt.Sprintf("%x", id), "incarnation", incarnation, "term", r.CurrentTerm(), "last", r.LastIndex())
 	return nil
 }
 
@@ -92,7 +92,7 @@ func (n *Node) checkLogAfterSnapshot(index, term uint64) {
 			err = n.data.Cache.DeleteRange(first, last)
 		}
 		if err != nil {
-			n.fail(fmt.Errorf("truncate the Raft log: %w", err))
+			n.fail(fmt.Errorf("failed to truncate the Raft log: %w", err))
 		}
 	}
 }

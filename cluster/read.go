@@ -145,7 +145,7 @@ func (r *readIndexer) fetchReadIndexOnce(ctx context.Context) (uint64, error) {
 	a, err := n.queryPeer(ctx, leader, readindex.QueryReadIndex)
 	switch {
 	case errors.Is(err, readindex.NotLeader):
-		return 0, fmt.Errorf("%w (%s leads no longer)", ErrNoLeader, leader)
+		return 0, fmt.Errorf("%w (%s is no longer the leader)", ErrNoLeader, leader)
 	case err != nil:
 		return 0, fmt.Errorf("%w: leader %s: %w", ErrNotReady, leader, err)
 	}

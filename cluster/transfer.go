@@ -17,7 +17,7 @@ import (
 // ErrUnknownPeer mean that nothing was done.
 func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 	if !n.isLeader() {
-		return fmt.Errorf("%w: this peer does not lead", ErrNoLeader)
+		return fmt.Errorf("%w: this peer is not the leader", ErrNoLeader)
 	}
 	r := n.raft.Load()
 	var others []raft.Server
@@ -54,7 +54,7 @@ func (n *Node) TransferLeadership(ctx context.Context, to string) error {
 	select {
 	case err := <-done:
 		if err != nil {
-			return fmt.Errorf("transfer leadership: %w", err)
+			return fmt.Errorf("failed to transfer leadership: %w", err)
 		}
 		return nil
 	case <-ctx.Done():
@@ -95,5 +95,5 @@ func (n *Node) pickTransferTarget(ctx context.Context, r *raft.Raft, candidates 
 	if len(candidates) == 1 {
 		return raft.Server{}, fmt.Errorf("%w (%s)", ErrTransferTargetNotReady, candidates[0].ID)
 	}
-	return raft.Server{}, fmt.Errorf("%w (any other)", ErrTransferTargetNotReady)
+	return raft.Server{}, fmt.Errorf("%w (all other voters were tried)", ErrTransferTargetNotReady)
 }

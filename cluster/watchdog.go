@@ -124,7 +124,7 @@ func (w *watchdog) checkDisk() error {
 	case ticks >= w.toTicks(n.cfg.Timing.DiskStall):
 		if !n.transport.Muted.Swap(true) {
 			n.watchdogStats.diskStalls.Add(1)
-			n.alarms.Raise(alarm.DiskStalls, fmt.Sprintf("a write to the Raft log takes longer than %v: look at this peer's disk. If it led, another peer takes over; after %v in one write it stops",
+			n.alarms.Raise(alarm.DiskStalls, fmt.Sprintf("a write to the Raft log takes longer than %v: check this peer's disk. If it was the leader, another peer takes over; it stops if the write takes %v",
 				n.cfg.Timing.DiskStall, n.cfg.Timing.DiskTimeout))
 		}
 	default:
@@ -150,13 +150,13 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 		if installing || w.diskStall.ticks > 0 {
 			w.mainLoopTicks = 0
 		} else if w.mainLoopTicks++; w.mainLoopTicks >= bound {
-			return fmt.Errorf("%w: its main loop takes no message", ErrNoProgress)
+			return fmt.Errorf("%w: the Raft main loop accepts no messages", ErrNoProgress)
 		}
 	}
 
 	calls, applied, commit := n.fsm.ApplySeq(), r.AppliedIndex(), r.CommitIndex()
 	if w.applyStall.observe(calls%2 == 1 || applied < commit && !installing, calls, applied, commit) >= bound {
-		return fmt.Errorf("%w: the state machine stays at index %d, committed is %d", ErrNoProgress, n.Applied(), commit)
+		return fmt.Errorf("%w: the state machine is stuck at index %d, the commit index is %d", ErrNoProgress, n.Applied(), commit)
 	}
 
 	leads := r.State() == raft.Leader
@@ -169,7 +169,7 @@ func (w *watchdog) checkProgress(r *raft.Raft) error {
 	}
 	w.lastTransferRejections, w.lastCompletedBatches = refusals, outcomes
 	if w.rejectionTicks >= min(bound, w.toTicks(max(10*n.cfg.Timing.Election, 5*time.Second))) {
-		return fmt.Errorf("%w: a transfer of leadership never ended, and it refuses proposals", ErrNoProgress)
+		return fmt.Errorf("%w: a leadership transfer never finished, and the leader rejects proposals", ErrNoProgress)
 	}
 
 	waits := w.hasQuorumResponded(r) && leads && r.LastIndex() > commit

@@ -160,7 +160,7 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	}
 	offerSnapshot(l, f)
 	eventually(t, "an install", f.transport.IsInstalling)
-	stopsWithoutProgress(t, f, "the state machine stays", tick)
+	stopsWithoutProgress(t, f, "the state machine is stuck", tick)
 	c.propose(c.leader(), "after")
 	// The data is intact, so a new process could use it. In this test, the old Node locks the
 	// directory as long as its state machine hangs.
@@ -190,7 +190,7 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 	eventually(t, "no leader", func() bool { _, id := f.raft.Load().LeaderWithID(); return id == "" })
 	delete(c.nodes, f.cfg.ID)
 	offerSnapshot(l, f) // f does not accept the snapshot
-	stopsWithoutProgress(t, f, "its main loop", tick)
+	stopsWithoutProgress(t, f, "the Raft main loop", tick)
 	for { // lets the main loop end, for the leak test
 		select {
 		case <-blocked:
@@ -212,7 +212,7 @@ func TestTransferThatNeverEndsStopsTheLeader(t *testing.T) {
 	c.startAll()
 	l := c.leader()
 	delete(c.nodes, "n1")
-	stopsWithoutProgress(t, l, "a transfer", func(n *Node) bool {
+	stopsWithoutProgress(t, l, "a leadership transfer", func(n *Node) bool {
 		n.queue.transferRejections.Add(1) // the queue counts this when the library refuses a proposal
 		return tickAfterLoop(n)
 	})

@@ -359,19 +359,19 @@ func checkOperation(o *fsmpb.Operation) string {
 		return bad
 	}
 	if o.Kind != fsmpb.Operation_PUT && (len(o.Value) > 0 || o.Version != 0) {
-		return "a value of what is no put"
+		return "only a put may have a value"
 	}
 	if o.Expires < 0 || o.Expires > 0 && o.Kind != fsmpb.Operation_PUT && o.Kind != fsmpb.Operation_UNDELETE {
-		return "a time of deletion that is negative, or of what is no put or undelete"
+		return "an expiry must be positive and belong to a put or undelete"
 	}
 	if o.Kind != fsmpb.Operation_CONFIGURE && (o.MaxVersions != 0 || o.CasRequired || o.DeleteAfter != 0 || len(o.Custom) > 0) {
-		return "settings of what is no configure"
+		return "only a configure operation may have settings"
 	}
 	if o.Kind == fsmpb.Operation_PUT || o.Kind == fsmpb.Operation_CONFIGURE {
 		return checkPutOrConfigure(o)
 	}
 	if len(o.PathKeyId)+len(o.Name) > 0 || o.Quota != 0 {
-		return "a name or a quota of what creates no secret"
+		return "only a put or configure may have a name or a quota"
 	}
 	switch o.Kind {
 	case fsmpb.Operation_DELETE, fsmpb.Operation_UNDELETE:

@@ -314,7 +314,7 @@ func restoring(t tester, b []byte) string {
 		t.Fatal(err)
 	}
 	_, why, _ := strings.Cut(err.Error(), fsm.ErrCorruptSnapshot.Error()+": ")
-	return strings.Replace(why, "the hash of its state is another", "hashed", 1)
+	return strings.Replace(why, "the state hash does not match", "hashed", 1)
 }
 
 // Each field of a snapshot is checked by itself, because a forger can compute the hashes too.

@@ -56,7 +56,7 @@ func (l *loader) beginSecret(s *fsmpb.Secret, resumed bool) string {
 	l.pb = s
 	if resumed {
 		if !ok || !hasSameMetadata(s, &last.pb) {
-			return "not the secret that was to go on"
+			return "the chunk does not continue the partial secret"
 		}
 		l.openSecret = last.cloneWithoutVersions(len(last.pb.Versions) + 1)
 		for i, v := range last.pb.Versions {

@@ -32,7 +32,7 @@ func (m *Machine) Restore(r io.Reader) error {
 	beside := cmp.Or(m.shared, sharedSecrets{m.state.secrets})
 	in := &restorer{in: newSnapshotReader(r), state: s, hash: &m.hash, loader: newLoader(&m.hash, beside), maxLevel: m.maxLevel}
 	if err := in.run(); err != nil {
-		return fmt.Errorf("restore state snapshot: %w", err)
+		return fmt.Errorf("failed to restore the state snapshot: %w", err)
 	}
 	m.state = s
 	m.publish(s.newView(&m.hash), Delta{Reset: true, Seal: true})
@@ -56,7 +56,7 @@ func (r *restorer) run() error {
 		return eofAsCorrupt(err)
 	}
 	if string(magic) != snapshotMagic {
-		return corruptError("it does not begin like one")
+		return corruptError("invalid magic bytes")
 	}
 	first, err := r.in.readRecord()
 	if err != nil {
@@ -88,7 +88,7 @@ func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	case h.Level > r.maxLevel:
 		return &UnknownLevelError{Index: h.Index, Level: h.Level, Known: r.maxLevel}
 	case h.Format != snapshotFormat:
-		return corruptError("its format is unknown to this build")
+		return corruptError("unsupported snapshot format")
 	case h.Level == 0 || hasUnknownFields(h) || h.Seal == nil || h.Settings == nil:
 		return corruptError("bad header")
 	}
@@ -97,7 +97,7 @@ func (r *restorer) loadHeader(h *fsmpb.SnapshotHeader) error {
 	r.windowFloor, r.refusalFloor, r.restored = h.WindowFloor, h.RefusalFloor, h.Restored
 	r.loader.revision, r.loader.policyRevision = h.Revision, h.PolicyRevision
 	if max(h.WindowFloor, h.RefusalFloor) > h.Index || h.SettingsRevision > h.Revision || h.PolicyRevision > h.Revision {
-		return corruptError("counters in the header do not fit")
+		return corruptError("inconsistent counters in the header")
 	}
 	if len(h.ClusterId) == 0 {
 		if h.Level != FirstLevel || h.Restored != nil || h.Incarnation != 0 || h.Revision != 0 || h.WindowFloor != 0 || h.RefusalFloor != 0 || len(h.Drills) != 0 || len(h.Quotas) != 0 || h.QuotaRevision != 0 ||
@@ -295,7 +295,7 @@ func (r *restorer) closeLoader() string {
 	}
 	r.staging = &stagedRestore{begun: r.area.Begun, next: r.area.Next, partial: r.area.Partial, loader: *l}
 	if !proto.Equal(r.staging.toProto(), r.area) {
-		return "what is staged is not what its area says"
+		return "the staged records do not match the staging header"
 	}
 	r.hashes.staging = r.hash.staging(r.area)
 	r.dirty.staging = true
@@ -319,11 +319,11 @@ func (r *restorer) verifyTrailer(t *fsmpb.SnapshotTrailer, stream []byte) error 
 		return corruptError("unknown field in the trailer")
 	case t.Secrets != r.counts.Secrets || t.Versions != r.counts.Versions || t.Policies != r.counts.Policies ||
 		t.Anchors != r.counts.Anchors || t.Window != r.counts.Window:
-		return corruptError("records are missing or too many")
+		return corruptError("the record counts do not match the trailer")
 	case !bytes.Equal(t.StreamHash, stream):
-		return corruptError("the hash of its bytes is another")
+		return corruptError("the checksum of the stream does not match")
 	case !bytes.Equal(t.DataHash, data[:]) || !bytes.Equal(t.AllHash, all[:]):
-		return corruptError("the hash of its state is another")
+		return corruptError("the state hash does not match")
 	}
 	switch n, err := io.ReadFull(r.in, make([]byte, 1)); {
 	case n > 0:
@@ -397,7 +397,7 @@ func (s *snapshotReader) readLength() (uint64, error) {
 
 func eofAsCorrupt(err error) error {
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
-		return corruptError("it ends early")
+		return corruptError("unexpected end of data")
 	}
 	return err
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // ErrCannotSeed reports that no cluster can begin again from the state or from the given seal.
-var ErrCannotSeed = errors.New("no cluster can begin again from this")
+var ErrCannotSeed = errors.New("this state cannot be used to start a new cluster")
 
 // PrepareSeed turns a state from an archive into one that a new cluster can begin from, and publishes it
 // with a Reset delta. Secrets and policies stay as they are, and so does their data hash.
@@ -24,7 +24,7 @@ var ErrCannotSeed = errors.New("no cluster can begin again from this")
 func (m *Machine) PrepareSeed(seal *fsmpb.SealState, incarnation uint64) error {
 	s := m.state
 	if len(s.clusterID) == 0 || seal.GetCommitted() == nil || incarnation < s.incarnation {
-		return fmt.Errorf("%w: it was never founded or initialised, or the keyring is older than the state", ErrCannotSeed)
+		return fmt.Errorf("%w: the cluster was never bootstrapped or initialised, or the keyring is older than the state", ErrCannotSeed)
 	}
 	if bad := checkSeal(seal); bad != "" {
 		return fmt.Errorf("%w: %s", ErrCannotSeed, bad)

@@ -29,7 +29,7 @@ const (
 // an error, the written data is useless.
 func (v *View) WriteSnapshot(w io.Writer) error {
 	if err := v.writeSnapshot(w); err != nil {
-		return fmt.Errorf("write state snapshot at index %d: %w", v.index, err)
+		return fmt.Errorf("failed to write the state snapshot at index %d: %w", v.index, err)
 	}
 	return nil
 }

@@ -469,7 +469,7 @@ func TestChunksContinueWhatIsStaged(t *testing.T) {
 	a, b := chunks(1, from, 1), chunks(1, other, 1) // one chunk for each version and policy
 	for why, pair := range map[string][2]*fsmpb.Command{
 		"":                                 {a[0], a[1]},
-		"not the secret that was to go on": {a[0], b[1]},
+		"the chunk does not continue the partial secret": {a[0], b[1]},
 		"versions out of order":            {a[0], a[0]},
 		"a secret after a policy":          {a[2], a[0]},
 		"policies out of order":            {a[2], a[2]},

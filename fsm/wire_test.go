@@ -112,7 +112,7 @@ func TestWireFormOfSnapshots(t *testing.T) {
 		rest []byte
 		why  string
 	}{
-		{protowire.AppendVarint(nil, longest), "it ends early"},
+		{protowire.AppendVarint(nil, longest), "unexpected end of data"},
 		{protowire.AppendVarint(nil, longest+1), "a record is too long"},
 		{[]byte{0x80, 0x80, 0x80, 0x80, 0}, "a record is too long"},
 		{[]byte{0}, "a record is not decodable"},
@@ -124,7 +124,7 @@ func TestWireFormOfSnapshots(t *testing.T) {
 			t.Errorf("%x: %s", c.rest, got)
 		}
 	}
-	if got := restoring(t, assemble(t, make([]byte, magicLen), records(t, good))); got != "it does not begin like one" {
+	if got := restoring(t, assemble(t, make([]byte, magicLen), records(t, good))); got != "invalid magic bytes" {
 		t.Error(got)
 	}
 	// A failing disk is not a corrupt snapshot, wherever it fails.

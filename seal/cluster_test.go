@@ -495,7 +495,7 @@ func TestCollectorNamesTheIndexOfAMisplacedShare(t *testing.T) {
 	for _, s := range shares {
 		index := s.Index%3 + 1
 		p, err := c.Add(w.now(), index, s.Bytes[:])
-		want := fmt.Sprintf("index %d was given and it is share %d", index, s.Index)
+		want := fmt.Sprintf("index %d was given, but this is share %d", index, s.Index)
 		if !strings.HasSuffix(fmt.Sprint(err), want) || p.Remaining != 0 || !slices.Equal(p.Given, []int{1, 2, 3}) {
 			t.Errorf("%+v, %v", p, err)
 		}

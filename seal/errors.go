@@ -9,33 +9,33 @@ import (
 // Errors of this package, to be tested with errors.Is.
 var (
 	ErrSealed             = errors.New("seal: this process is sealed")
-	ErrOperatorSealed     = errors.New("seal: an operator sealed the cluster; 'spikectl operator unseal' ends that")
-	ErrDecrypt            = errors.New("seal: cannot open: wrong key, wrong place or altered bytes")
-	ErrTooLarge           = errors.New("seal: too large")
+	ErrOperatorSealed     = errors.New("seal: an operator sealed the cluster; run 'spikectl operator unseal' to unseal it")
+	ErrDecrypt            = errors.New("seal: decryption failed: wrong key, wrong record or modified ciphertext")
+	ErrTooLarge           = errors.New("seal: size limit exceeded")
 	ErrNoKeyForPurpose    = errors.New("seal: the keyring has no key for this purpose")
 	ErrAlreadyInitialized = errors.New("seal: the cluster is initialised already")
 	ErrNotInitialized     = errors.New("seal: the cluster is not initialised yet")
-	ErrSuperseded         = errors.New("seal: another initialisation, rekey or rotation overtook this one")
+	ErrSuperseded         = errors.New("seal: another initialisation, rekey or rotation superseded this one")
 	ErrShareSetPending    = errors.New("seal: a share set is pending: run its initialisation or rekey again, or cancel it")
-	ErrRekeyRolledBack    = errors.New("seal: the rekey failed and was taken back; nothing changed, and it can be run again")
-	ErrInvalidShareSet    = errors.New("seal: impossible share set")
-	ErrKeyringDecrypt     = errors.New("seal: the keyring does not open under this root key")
-	ErrRootKeyMismatch    = errors.New("seal: the shares do not give the root key that the share set was made from")
-	ErrStaleState         = errors.New("seal: the keys held belong to another share set than the state given; unseal again")
+	ErrRekeyRolledBack    = errors.New("seal: the rekey failed and was rolled back; nothing changed, and it can be run again")
+	ErrInvalidShareSet    = errors.New("seal: invalid share set")
+	ErrKeyringDecrypt     = errors.New("seal: the keyring cannot be decrypted with this root key")
+	ErrRootKeyMismatch    = errors.New("seal: the shares do not combine to the root key of this share set")
+	ErrStaleState         = errors.New("seal: the keys in memory belong to a different share set than the cluster state; unseal again")
 
 	// Errors of Keepers.
 	ErrNoShare       = errors.New("seal: the Keeper holds no share")
 	ErrOtherShareSet = errors.New("seal: the Keeper holds another share set of this cluster")
-	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, and it may be the last: leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
+	ErrOtherCluster  = errors.New("seal: the Keeper holds a share of another cluster, possibly the last copy: leave it running. Restore that cluster, or give this one Keepers of its own (--keepers)")
 	ErrStaleRequest  = errors.New("seal: the Keeper has seen a later share set, or a higher incarnation, of this cluster")
 	ErrNotMember     = errors.New("seal: the Keeper does not know this peer as a member of its cluster. A member that has the keys introduces new ones within seconds. When none is left, start this peer with the id of a former member, which the Keeper's log names, or give recovery shares")
-	ErrThrottled     = errors.New("seal: the Keeper was asked too often by this identity, and answers again in a moment")
+	ErrThrottled     = errors.New("seal: the Keeper is rate limiting this identity; retry in a moment")
 
 	// Errors of shares that people enter.
-	ErrWrongShare     = errors.New("seal: this is not the share of that index")
-	ErrDuplicateShare = errors.New("seal: the share of that index was given already")
+	ErrWrongShare     = errors.New("seal: the share does not match the given share index")
+	ErrDuplicateShare = errors.New("seal: the share with this index was already submitted")
 	ErrForeignShare   = errors.New("seal: this share belongs to another share set")
-	ErrShareIndex     = errors.New("seal: no share has that index")
+	ErrShareIndex     = errors.New("seal: invalid share index")
 )
 
 // NotEnoughSharesError reports that too few good shares were found. Reports has the fault of each Keeper.
@@ -54,7 +54,7 @@ func (e *NotEnoughSharesError) Error() string {
 type PlacementError struct{ Reports []KeeperReport }
 
 func (e *PlacementError) Error() string {
-	return fmt.Sprintf("seal: not every Keeper took its share (%s); nothing is committed: put it right and run the same again", DescribeFaults(e.Reports))
+	return fmt.Sprintf("seal: not every Keeper accepted its share (%s); nothing is committed: fix those Keepers and run the command again", DescribeFaults(e.Reports))
 }
 
 // DescribeFaults lists the Keepers that are not good, grouped by fault.

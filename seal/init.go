@@ -102,7 +102,7 @@ func (s *Seal) checkKeepersUnused(ctx context.Context, cluster ClusterRef, keepe
 func (s SplitOptions) validate() error {
 	n, t := s.Shares, s.Threshold
 	if n < 1 || n > MaxShares || t < 1 || t > n {
-		return fmt.Errorf("%w: %d shares with a threshold of %d; possible are 1 ≤ threshold ≤ shares ≤ %d", ErrInvalidShareSet, n, t, MaxShares)
+		return fmt.Errorf("%w: %d shares with a threshold of %d; must be 1 ≤ threshold ≤ shares ≤ %d", ErrInvalidShareSet, n, t, MaxShares)
 	}
 	if t == 1 && n > 1 && !s.AllowSingleShare {
 		return fmt.Errorf("%w: with a threshold of 1 each of the %d Keepers holds the whole root key; choose 2 or more, or allow it explicitly (--allow-single-share)", ErrInvalidShareSet, n)
@@ -239,7 +239,7 @@ func placeShare(ctx context.Context, k Keeper, slot ShareRef, share []byte) Keep
 	case err != nil:
 		return failureReport(k.Name(), slot.Index, err)
 	case !held:
-		return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthWrongShare, Detail: "it does not have the share that it was given"}
+		return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthWrongShare, Detail: "the Keeper cannot prove that it stored the share"}
 	}
 	return KeeperReport{Name: k.Name(), Index: slot.Index, Health: HealthGood}
 }
@@ -264,7 +264,7 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 	defer cancel()
 	switch st, err := ledger.State(ctx); {
 	case err != nil:
-		s.log.Warn("the Keepers were not told that their shares are current; the next refill does it", "error", err)
+		s.log.Warn("failed to tell the Keepers that their shares are current; retrying at the next Keeper check", "error", err)
 	case st.Committed != nil && st.Committed.ID == p.set.ID:
 		s.ActivateShares(ctx, st, p.keepers)
 	}
@@ -276,7 +276,7 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 func (s *Seal) ActivateShares(ctx context.Context, st State, keepers []Keeper) {
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
 		if err := k.Activate(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {
-			s.log.Warn("a Keeper was not told that its share is current; the next refill does it", "keeper", k.Name(), "error", err)
+			s.log.Warn("failed to tell a Keeper that its share is current; retrying at the next Keeper check", "keeper", k.Name(), "error", err)
 		}
 	})
 	failpoint.Hit(failpoint.SealSettleAfter)

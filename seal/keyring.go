@@ -114,7 +114,7 @@ func openKeyring(root []byte, c ClusterRef, set [16]byte, sealed []byte) (ring *
 func openKeyringUnerased(root []byte, c ClusterRef, set [16]byte, sealed []byte) (*sealpb.Keyring, error) {
 	switch {
 	case len(sealed) < keyringOverhead || len(sealed) > maxKeyringBytes:
-		return nil, fmt.Errorf("%w: it has %d bytes", ErrKeyringDecrypt, len(sealed))
+		return nil, fmt.Errorf("%w: invalid keyring size of %d bytes", ErrKeyringDecrypt, len(sealed))
 	case sealed[0] != keyringFormat:
 		return nil, fmt.Errorf("%w: format %d is unknown to this version", ErrKeyringDecrypt, sealed[0])
 	}
@@ -150,7 +150,7 @@ func decodeKeyring(plain []byte) (*sealpb.Keyring, error) {
 	// notices.
 	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(plain, ring); err != nil {
 		// The cause could contain key bytes.
-		return nil, fmt.Errorf("%w: it is not a keyring", ErrKeyringDecrypt)
+		return nil, fmt.Errorf("%w: the decrypted data is not a keyring", ErrKeyringDecrypt)
 	}
 	if err := checkKeyring(ring, plain); err != nil {
 		wipeKeyring(ring)
@@ -166,12 +166,12 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 		last := ""
 		for _, r := range rings {
 			if r.GetPurpose() <= last || len(r.GetPurpose()) > 64 || len(r.GetEpochs()) == 0 {
-				return fmt.Errorf("%w: its purposes are not in order", ErrKeyringDecrypt)
+				return fmt.Errorf("%w: the key purposes are not sorted", ErrKeyringDecrypt)
 			}
 			last = r.GetPurpose()
 			for _, e := range r.GetEpochs() {
 				if len(e.GetId()) != epochIDSize || len(e.GetKey()) != keySize || ids[string(e.GetId())] {
-					return fmt.Errorf("%w: it has an impossible epoch", ErrKeyringDecrypt)
+					return fmt.Errorf("%w: the keyring has an invalid key epoch", ErrKeyringDecrypt)
 				}
 				ids[string(e.GetId())] = true
 			}
@@ -182,19 +182,19 @@ func checkKeyring(ring *sealpb.Keyring, plain []byte) error {
 	}
 	for _, p := range purposes {
 		if !have[p] {
-			return fmt.Errorf("%w: it has no key for %s", ErrKeyringDecrypt, p)
+			return fmt.Errorf("%w: the keyring has no key for %s", ErrKeyringDecrypt, p)
 		}
 	}
 	if n := len(ring.GetInheritedFrom()); n != 0 && n != 16 {
-		return fmt.Errorf("%w: the share set that its keys were made under has no id", ErrKeyringDecrypt)
+		return fmt.Errorf("%w: the id of the keyring's previous share set is invalid", ErrKeyringDecrypt)
 	}
 	if len(ids) > maxEpochs {
-		return fmt.Errorf("%w: it has %d epochs", ErrKeyringDecrypt, len(ids))
+		return fmt.Errorf("%w: too many key epochs (%d)", ErrKeyringDecrypt, len(ids))
 	}
 	again, err := proto.MarshalOptions{Deterministic: true}.Marshal(ring)
 	defer locked.Wipe(again)
 	if err != nil || !bytes.Equal(again, plain) {
-		return fmt.Errorf("%w: it is not in canonical form", ErrKeyringDecrypt)
+		return fmt.Errorf("%w: the keyring is not in canonical form", ErrKeyringDecrypt)
 	}
 	return nil
 }

@@ -141,7 +141,7 @@ func challengeKeeper(ctx context.Context, st State, a shareHolder, proofs []byte
 	var want [32]byte
 	erase.Do(func() { want = computeProof(proofs[(a.index-1)*keySize:a.index*keySize], slot, a.name, nonce) })
 	if subtle.ConstantTimeCompare(proof[:], want[:]) != 1 {
-		return KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "what it gave as proof is not of its share"}
+		return KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "the Keeper's proof does not match its share"}
 	}
 	return KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
 }
@@ -156,7 +156,7 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 	if err != nil {
 		return failureReport(a.name, a.index, err)
 	}
-	r := KeeperReport{Name: a.name, Index: a.index, Health: HealthUnverified, Detail: "it says that it holds its share; an unsealed peer can have it proven"}
+	r := KeeperReport{Name: a.name, Index: a.index, Health: HealthUnverified, Detail: "the Keeper reports that it holds its share; only an unsealed peer can verify that"}
 	switch {
 	case slices.Contains(slots, ShareRef{st.Cluster, st.Committed.ID, a.index}):
 	case len(slots) == 0:
@@ -170,5 +170,5 @@ func listKeeperShares(ctx context.Context, st State, a shareHolder) KeeperReport
 }
 
 func noAddressReport(a shareHolder) KeeperReport {
-	return KeeperReport{Name: a.name, Index: a.index, Health: HealthUnreachable, Detail: "this process has no address for it"}
+	return KeeperReport{Name: a.name, Index: a.index, Health: HealthUnreachable, Detail: "no address is configured for this Keeper"}
 }

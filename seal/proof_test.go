@@ -269,8 +269,8 @@ func TestRefillReportsWhatEachKeeperDid(t *testing.T) {
 		{faults{settleErr: errCrash}, seal.KeeperReport{Health: seal.HealthGood}, 0},
 		{faults{fetchErr: seal.ErrNotMember}, seal.KeeperReport{Health: seal.HealthRefusing, Detail: seal.ErrNotMember.Error()}, 1},
 		{faults{fetchErr: seal.ErrOtherCluster}, seal.KeeperReport{Health: seal.HealthForeign, Detail: seal.ErrOtherCluster.Error()}, 0},
-		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{Health: seal.HealthUnreachable, Detail: "it did not answer in time"}, 0},
-		{faults{corrupt: true}, seal.KeeperReport{Health: seal.HealthWrongShare, Detail: "it does not have the share that it was given"}, 1},
+		{faults{fetchErr: context.DeadlineExceeded}, seal.KeeperReport{Health: seal.HealthUnreachable, Detail: "the request to the Keeper timed out"}, 0},
+		{faults{corrupt: true}, seal.KeeperReport{Health: seal.HealthWrongShare, Detail: "the Keeper cannot prove that it stored the share"}, 1},
 	} {
 		k := w.keepers[0]
 		k.faults, k.placed = c.faults, 0

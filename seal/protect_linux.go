@@ -16,10 +16,10 @@ import (
 func ProtectProcess() error {
 	var errs []error
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
-		errs = append(errs, fmt.Errorf("seal: core dumps stay possible: %w", err))
+		errs = append(errs, fmt.Errorf("seal: failed to disable core dumps: %w", err))
 	}
 	if err := unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0); err != nil {
-		errs = append(errs, fmt.Errorf("seal: the process stays open to debuggers: %w", err))
+		errs = append(errs, fmt.Errorf("seal: failed to block debuggers: %w", err))
 	}
 	if !erase.Enabled {
 		errs = append(errs, errors.New("seal: copies of keys that Go made are not erased, because this program was built without GOEXPERIMENT=runtimesecret, which \"make build\" sets"))

@@ -6,5 +6,5 @@ import "errors"
 
 // ProtectProcess returns an error, because it has no implementation for this system.
 func ProtectProcess() error {
-	return errors.New("seal: this system offers no protection against core dumps and debuggers that we know how to ask for")
+	return errors.New("seal: protection against core dumps and debuggers is not supported on this operating system")
 }

@@ -113,14 +113,14 @@ func (c *ShareCollector) Add(st State, index int, share []byte) (CollectProgress
 // rejectedShareError returns the error for a refused share, as precisely as the state allows.
 func rejectedShareError(st State, index int, share []byte) error {
 	if st.Pending != nil && st.Pending.Validate() == nil && st.Pending.matchesShare(index, share) {
-		return fmt.Errorf("%w: it is of the set that is being set up and not committed yet", ErrForeignShare)
+		return fmt.Errorf("%w: the share belongs to the pending share set, which is not committed yet", ErrForeignShare)
 	}
 	for i := 1; i <= st.Committed.Shares; i++ {
 		if i != index && st.Committed.matchesShare(i, share) {
-			return fmt.Errorf("%w: index %d was given and it is share %d", ErrWrongShare, index, i)
+			return fmt.Errorf("%w: index %d was given, but this is share %d", ErrWrongShare, index, i)
 		}
 	}
-	return fmt.Errorf("%w: index %d; check that it was copied whole and is of this cluster's present share set", ErrWrongShare, index)
+	return fmt.Errorf("%w: index %d; check that the share was copied completely and belongs to this cluster's current share set", ErrWrongShare, index)
 }
 
 func (c *ShareCollector) progress(set *ShareSet) CollectProgress {
@@ -155,7 +155,7 @@ func (s *Seal) UnsealWith(st State, c *ShareCollector) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.shares) > 0 && (c.cluster != st.Cluster || c.set != st.Committed.ID) {
-		return fmt.Errorf("%w: the share set changed while shares were collected; feed them again", ErrForeignShare)
+		return fmt.Errorf("%w: the share set changed while shares were collected; submit them again", ErrForeignShare)
 	}
 	if p := c.progress(st.Committed); !p.Ready {
 		return &NotEnoughSharesError{Good: p.Collected, Needed: st.Committed.Threshold}

@@ -93,7 +93,7 @@ func (s *Seal) Refill(ctx context.Context, st State, keepers []Keeper) ([]Keeper
 		before := r.Health
 		r = placeShare(ctx, a.keeper, ShareRef{st.Cluster, st.Committed.ID, a.index}, parts[a.index-1].Bytes())
 		r.Refilled = r.Health == HealthGood
-		s.log.Info("refilling a Keeper", "keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
+		s.log.Info("sent a Keeper its missing share", "keeper", r.Name, "was", string(before), "is", string(r.Health), "detail", r.Detail)
 		return r
 	})
 	var good []Keeper

@@ -90,7 +90,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	s.log.Info("rekeyed: a new root key is split among the Keepers", "cluster", cluster.String(), "shares", r.Shares, "threshold", r.Threshold)
 	// Settling can take long. Keys of any other set came from the Keepers since, and are not older.
 	if err := s.installIf(k, ticket, func(inUse *keySet) bool { return inUse.set.ID == p.supersedes }); errors.Is(err, ErrSealed) {
-		s.log.Info("sealed while rekeying; the new root key comes from the Keepers", "error", err)
+		s.log.Info("this peer was sealed during the rekey; the next unseal fetches the new root key from the Keepers", "error", err)
 	}
 	return nil
 }
@@ -103,7 +103,7 @@ func (s *Seal) finishRekey(ctx context.Context, st State, r RekeyOptions) error 
 		same = same && i < len(set.Keepers) && set.Keepers[i] == k.Name()
 	}
 	if !same {
-		return fmt.Errorf("%w: the id of this rekey is that of another one", ErrInvalidShareSet)
+		return fmt.Errorf("%w: this rekey id was already used with different parameters", ErrInvalidShareSet)
 	}
 	s.ActivateShares(ctx, st, r.Keepers)
 	return nil

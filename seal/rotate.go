@@ -72,7 +72,7 @@ func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p Purpose, ids []
 				archived.Epochs = append(archived.Epochs, live.Epochs[at])
 				live.Epochs = slices.Delete(live.Epochs, at, at+1)
 			case !slices.ContainsFunc(archived.Epochs, is):
-				return fmt.Errorf("%w: %x is no retired %s key", ErrNoKeyForPurpose, id, p)
+				return fmt.Errorf("%w: %x is not a retired %s key", ErrNoKeyForPurpose, id, p)
 			}
 		}
 		slices.SortStableFunc(archived.Epochs, func(a, b *sealpb.Epoch) int { return cmp.Compare(b.CreatedUnixNano, a.CreatedUnixNano) })
@@ -81,7 +81,7 @@ func (s *Seal) ArchiveKeys(ctx context.Context, ledger Ledger, p Purpose, ids []
 }
 
 // errNoChange stops a change of the keyring that would change nothing.
-var errNoChange = errors.New("seal: there is nothing to change")
+var errNoChange = errors.New("seal: the keyring needs no change")
 
 // PruneKeys permanently deletes the archived keys that were archived before a given time, and returns
 // their number. Data under them can never be decrypted again. So the caller must know that no

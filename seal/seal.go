@@ -128,7 +128,7 @@ func (s *Seal) Lock() {
 	}
 	if k != nil {
 		k.release()
-		s.log.Info("sealed: keys dropped")
+		s.log.Info("sealed: the keys were removed from memory")
 	}
 }
 

@@ -50,9 +50,9 @@ type ShareSet struct {
 func (s *ShareSet) Validate() error {
 	switch {
 	case s.ID == [16]byte{}:
-		return fmt.Errorf("%w: it has no id", ErrInvalidShareSet)
+		return fmt.Errorf("%w: the share set has no id", ErrInvalidShareSet)
 	case s.Shares < 1 || s.Shares > MaxShares:
-		return fmt.Errorf("%w: %d shares; possible are 1 to %d", ErrInvalidShareSet, s.Shares, MaxShares)
+		return fmt.Errorf("%w: %d shares; must be 1 to %d", ErrInvalidShareSet, s.Shares, MaxShares)
 	case s.Threshold < 1 || s.Threshold > s.Shares:
 		return fmt.Errorf("%w: a threshold of %d with %d shares", ErrInvalidShareSet, s.Threshold, s.Shares)
 	case len(s.Fingerprints) != s.Shares:

@@ -44,7 +44,7 @@ func (s *Seal) UnsealCurrent(ctx context.Context, current func(context.Context) 
 	}()
 	if len(points) < st.Committed.Threshold {
 		if err := ctx.Err(); err != nil {
-			return reports, fmt.Errorf("seal: gave up unsealing: %w", err)
+			return reports, fmt.Errorf("seal: unsealing was canceled or timed out: %w", err)
 		}
 		return reports, &NotEnoughSharesError{Good: len(points), Needed: st.Committed.Threshold, Reports: reports}
 	}
@@ -144,7 +144,7 @@ func matchKeepers(set *ShareSet, keepers []Keeper) (shares []shareHolder, strang
 	for _, k := range keepers {
 		byName[k.Name()] = k
 		if !slices.Contains(set.Keepers, k.Name()) {
-			strangers = append(strangers, KeeperReport{Name: k.Name(), Health: HealthForeign, Detail: "no share of the committed set is assigned to it"})
+			strangers = append(strangers, KeeperReport{Name: k.Name(), Health: HealthForeign, Detail: "no share of the current share set is assigned to this Keeper"})
 		}
 	}
 	for i, name := range set.Keepers {
@@ -168,7 +168,7 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	answers := make(chan answer, len(shares)) // buffered, so that a late answer never blocks
 	reports := make([]KeeperReport, len(shares))
 	for i, a := range shares {
-		reports[i] = KeeperReport{Name: a.name, Index: a.index, Health: HealthUnknown, Detail: "enough others answered first"}
+		reports[i] = KeeperReport{Name: a.name, Index: a.index, Health: HealthUnknown, Detail: "enough other Keepers responded first"}
 		go func() {
 			share, report := fetchShare(ctx, st, a)
 			answers <- answer{i, share, report}
@@ -192,7 +192,7 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 		}
 		for i := range reports {
 			if reports[i].Health == HealthUnknown {
-				reports[i].Health, reports[i].Detail = HealthUnreachable, "it did not answer in time"
+				reports[i].Health, reports[i].Detail = HealthUnreachable, "the request to the Keeper timed out"
 			}
 		}
 		break
@@ -213,7 +213,7 @@ func (s *Seal) collectShares(ctx context.Context, st State, keepers []Keeper) ([
 	}(waiting)
 	for _, r := range reports {
 		if r.Health != HealthGood && r.Health != HealthUnknown {
-			s.log.Warn("a Keeper is of no use for unsealing", "keeper", r.Name, "health", string(r.Health), "detail", r.Detail)
+			s.log.Warn("a Keeper did not provide a valid share for unsealing", "keeper", r.Name, "health", string(r.Health), "detail", r.Detail)
 		}
 	}
 	return points, append(reports, strangers...)
@@ -230,7 +230,7 @@ func fetchShare(ctx context.Context, st State, a shareHolder) ([]byte, KeeperRep
 	}
 	if !st.Committed.matchesShare(a.index, share) {
 		locked.Wipe(share)
-		return nil, KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "its share does not fit the fingerprint in the replicated state"}
+		return nil, KeeperReport{Name: a.name, Index: a.index, Health: HealthWrongShare, Detail: "the Keeper's share does not match the fingerprint in the replicated state"}
 	}
 	return share, KeeperReport{Name: a.name, Index: a.index, Health: HealthGood}
 }
@@ -250,7 +250,7 @@ func failureReport(name string, index int, err error) KeeperReport {
 	case errors.Is(err, ErrNotMember):
 		r.Health = HealthRefusing
 	case errors.Is(err, context.DeadlineExceeded):
-		r.Detail = "it did not answer in time"
+		r.Detail = "the request to the Keeper timed out"
 	}
 	return r
 }

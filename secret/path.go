@@ -45,7 +45,7 @@ func ParsePath(s string) (Path, error) {
 	case s[len(s)-1] == '/':
 		return "", Invalid("path", "the path ends with a slash")
 	case !IsPrintable(s):
-		return "", Invalid("path", "the path holds a character that is not printable")
+		return "", Invalid("path", "the path contains a character that is not printable")
 	}
 	for rest := s; ; {
 		segment, tail, more := strings.Cut(rest, "/")
@@ -94,13 +94,13 @@ func IsPrintable(text string) bool {
 // spaces (SPIKE's rule).
 func ParseName(what, s string) (string, error) {
 	if s == "" || len(s) > MaxNameBytes {
-		return "", Invalid(what, "a name has 1 to 250 bytes")
+		return "", Invalid(what, "a name must have 1 to 250 bytes")
 	}
 	for i := 0; i < len(s); i++ {
 		switch c := s[i]; {
 		case 'a' <= c && c <= 'z', 'A' <= c && c <= 'Z', '0' <= c && c <= '9', c == '-', c == '_', c == ' ':
 		default:
-			return "", Invalid(what, "a name holds only letters, digits, '-', '_' and spaces")
+			return "", Invalid(what, "a name may contain only letters, digits, '-', '_' and spaces")
 		}
 	}
 	return s, nil

@@ -38,7 +38,7 @@ next:
 				continue next
 			}
 		}
-		return 0, Invalid("permissions", "a permission is one of read, write, list, execute, super")
+		return 0, Invalid("permissions", "a permission must be one of read, write, list, execute, super")
 	}
 	if set == 0 {
 		return 0, Invalid("permissions", "a policy needs at least one permission")

@@ -142,12 +142,12 @@ func (v Values) SetBinary(keys []string) error {
 	for _, key := range keys {
 		value, ok := v[key]
 		if !ok || value.binary {
-			return Invalid("binary", "each key that it names is a key of the values, and is named once")
+			return Invalid("binary", "each listed key must be a key of the values, and be listed once")
 		}
 		text := value.Text()
 		b, err := base64.StdEncoding.DecodeString(text)
 		if !value.isString() || err != nil || base64.StdEncoding.EncodeToString(b) != text {
-			return Invalid("binary", "a value that it names is not base64 in its standard form, with padding")
+			return Invalid("binary", "the value of each listed key must be standard base64, with padding")
 		}
 		value.binary = true
 		v[key] = value
@@ -170,7 +170,7 @@ func (v *Values) UnmarshalJSON(object []byte) error {
 		*v = nil
 		return nil
 	case token != json.Delim('{'):
-		return Invalid("values", "they are not a JSON object")
+		return Invalid("values", "the values must be a JSON object")
 	}
 	values, left := Values{}, MaxElements
 	for decoder.More() {
@@ -255,10 +255,10 @@ func checkJSONValue(decoder *json.Decoder, depth int, left *int) error {
 }
 
 func errNotJSON() error      { return Invalid("values", "a value is not valid JSON") }
-func errNotUTF8() error      { return Invalid("values", "they are not valid UTF-8") }
-func errDuplicateKey() error { return Invalid("values", "an object has a key twice") }
+func errNotUTF8() error      { return Invalid("values", "the values must be valid UTF-8") }
+func errDuplicateKey() error { return Invalid("values", "duplicate key in a JSON object") }
 func errTooManyElements() error {
-	return Invalid("values", "there are too many: an object or a list has at most 1024 elements, and a secret 8192 in all")
+	return Invalid("values", "too many elements: an object or a list may have at most 1024, and a secret 8192 in total")
 }
 
 // MarshalJSON implements json.Marshaler. The keys are sorted.
@@ -289,7 +289,7 @@ func ParseKey(key string) (string, error) {
 }
 
 func errInvalidKey() error {
-	return Invalid("key", "a key has 1 to 512 bytes of printable characters, in UTF-8")
+	return Invalid("key", "a key must have 1 to 512 bytes of printable characters, in UTF-8")
 }
 
 // Plaintext returns the form in which values are encrypted: the JSON object, and, if some values

@@ -52,7 +52,7 @@ var prefixPattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}(/[A-
 func ParsePrefix(path string) (string, error) {
 	path = strings.Trim(path, "/")
 	if path != "" && !prefixPattern.MatchString(path) {
-		return "", fmt.Errorf("snapshot: %.100q cannot be where archives lie in a bucket: segments of letters, digits and .-_", path)
+		return "", fmt.Errorf("snapshot: invalid archive prefix %.100q: must be segments of letters, digits and .-_", path)
 	}
 	return path, nil
 }
@@ -94,7 +94,7 @@ func (a *Archive) PutSnapshot(ctx context.Context, h Header, c Cipher, write fun
 func (a *Archive) putSpooled(ctx context.Context, h Header, c Cipher, write func(io.Writer) error, sealed func(context.Context) error) (ObjectInfo, [32]byte, error) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
 	if err != nil {
-		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: no room to spool: %w", err)
+		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: failed to create a temporary file: %w", err)
 	}
 	defer func() {
 		file.Close()
@@ -107,7 +107,7 @@ func (a *Archive) putSpooled(ctx context.Context, h Header, c Cipher, write func
 		return ObjectInfo{}, [32]byte{}, err
 	}
 	if err := out.Flush(); err != nil {
-		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: spooling: %w", err)
+		return ObjectInfo{}, [32]byte{}, fmt.Errorf("snapshot: failed to write a temporary file: %w", err)
 	}
 	size, err := file.Seek(0, io.SeekCurrent)
 	if err == nil {
@@ -147,7 +147,7 @@ func (a *Archive) PutSegment(ctx context.Context, h Header, c Cipher, entries []
 		at := h.First
 		for _, e := range entries {
 			if e.Index < at || e.Index > h.Last {
-				return fmt.Errorf("snapshot: entry %d does not belong into the segment from %d to %d", e.Index, h.First, h.Last)
+				return fmt.Errorf("snapshot: entry %d is outside the log segment from %d to %d", e.Index, h.First, h.Last)
 			}
 			at = e.Index + 1
 			if _, err := protodelim.MarshalTo(w, &archivepb.Entry{Index: e.Index, Term: e.Term, Data: e.Data}); err != nil {
@@ -309,7 +309,7 @@ func (a *Archive) readCopy(ctx context.Context, from Bucket, item ObjectInfo, c 
 	case err != nil:
 		return fmt.Errorf("%s in %s: %w", item.Name, a.locationIn(from), err)
 	case n > 0:
-		return fmt.Errorf("%s in %s: %w: it goes on after its end", item.Name, a.locationIn(from), ErrFormat)
+		return fmt.Errorf("%s in %s: %w: the object has trailing data", item.Name, a.locationIn(from), ErrFormat)
 	}
 	return nil
 }
@@ -350,7 +350,7 @@ func (a *Archive) readEntries(ctx context.Context, from Bucket, item ObjectInfo,
 		case err != nil:
 			err = entryError(err)
 		case pb.Index < at || pb.Index > h.Last:
-			err = fmt.Errorf("%w: entry %d is out of its order", ErrFormat, pb.Index)
+			err = fmt.Errorf("%w: log entry %d is out of order", ErrFormat, pb.Index)
 		default:
 			at = pb.Index + 1
 			err = each(LogEntry{pb.Index, pb.Term, pb.Data})
@@ -365,7 +365,7 @@ func (a *Archive) readEntries(ctx context.Context, from Bucket, item ObjectInfo,
 func entryError(err error) error {
 	var size *protodelim.SizeTooLargeError
 	if errors.As(err, &size) || errors.Is(err, proto.Error) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%w: an entry in it: %w", ErrFormat, err)
+		return fmt.Errorf("%w: invalid log entry: %w", ErrFormat, err)
 	}
 	return err
 }

@@ -28,7 +28,7 @@ func (a *Archive) ReadAudit(ctx context.Context, item ObjectInfo, c Cipher, read
 // peer with this name.
 func (a *Archive) ListAudit(ctx context.Context, cluster [16]byte, incarnation uint64, peer string) ([]ObjectInfo, error) {
 	if !peerNamePattern.MatchString(peer) {
-		return nil, fmt.Errorf("%w: a peer whose name begins with a dot can have no audit log in it", ErrFormat)
+		return nil, fmt.Errorf("%w: the audit log of a peer whose name begins with a dot cannot be archived", ErrFormat)
 	}
 	return a.list(ctx, strings.Join([]string{prefixOf(cluster, incarnation) + string(KindAudit), peer, ""}, "/"), "")
 }

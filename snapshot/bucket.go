@@ -13,18 +13,18 @@ import (
 // Errors of a Bucket, to be tested with errors.Is.
 var (
 	// ErrExists means that there is a complete object with that name. Nothing was changed.
-	ErrExists = errors.New("snapshot: an object of that name exists already")
+	ErrExists = errors.New("snapshot: an object with this name already exists")
 	// ErrNotFound means that there is no object with that name.
-	ErrNotFound = errors.New("snapshot: there is no such object")
+	ErrNotFound = errors.New("snapshot: object not found")
 	// ErrRetained means that a retention rule or a lock of the store protects the object.
-	ErrRetained = errors.New("snapshot: the store's retention keeps the object")
+	ErrRetained = errors.New("snapshot: the object is protected by the backend's retention policy")
 	// ErrUnavailable means that the store did not answer, or cannot serve the request now. It may
 	// have carried out the request.
-	ErrUnavailable = errors.New("snapshot: the store is not available")
+	ErrUnavailable = errors.New("snapshot: the storage backend is unavailable")
 	// ErrForbidden means that the credentials do not allow the request.
-	ErrForbidden = errors.New("snapshot: the store does not allow it; check the credentials and their policy")
+	ErrForbidden = errors.New("snapshot: the storage backend denied the request; check the credentials and their policy")
 	// ErrInvalidName means that no object can have that name.
-	ErrInvalidName = errors.New("snapshot: this cannot be the name of an object")
+	ErrInvalidName = errors.New("snapshot: invalid object name")
 )
 
 // maxNameLen is the limit of S3.

@@ -23,7 +23,7 @@ import (
 // not begin. A forged claim stops automatic restores, but no manual one.
 
 // ErrNoConditionalPut means that the store may let two callers create the same name.
-var ErrNoConditionalPut = errors.New("snapshot: this store cannot say who was first to store an object, which an automatic restore needs (conditional PUT)")
+var ErrNoConditionalPut = errors.New("snapshot: the storage backend does not support conditional PUT, which an automatic restore needs")
 
 // ExclusiveCreator is a Bucket that can check whether only one of several concurrent calls of Create for
 // one name succeeds.

@@ -28,15 +28,15 @@ const (
 
 var (
 	// ErrFormat means that the bytes are not a complete archive object that this release knows.
-	ErrFormat = errors.New("snapshot: this is no archive of SPIKE HA, or not a whole one")
+	ErrFormat = errors.New("snapshot: not a complete SPIKE HA archive")
 	// ErrHeaderMismatch means that the cluster, incarnation, kind or range in the object's header does not
 	// match its name.
-	ErrHeaderMismatch = errors.New("snapshot: the object is not what its place says")
+	ErrHeaderMismatch = errors.New("snapshot: the object's header does not match its name")
 	// ErrNamesTaken means that other objects have all names under which the cluster could store one.
-	ErrNamesTaken = errors.New("snapshot: objects that are not the cluster's have its names: find out what writes to the bucket")
+	ErrNamesTaken = errors.New("snapshot: foreign objects occupy all names for this object: find out what else writes to the bucket")
 	// ErrCorrupt means that the object does not decrypt. It was altered or damaged, or is under
 	// another key.
-	ErrCorrupt = errors.New("snapshot: the object does not open: it was altered or damaged, or is of another cluster's keys")
+	ErrCorrupt = errors.New("snapshot: failed to decrypt the object: it was altered or damaged, or encrypted with another cluster's keys")
 )
 
 // Kind is the type of an object.
@@ -118,7 +118,7 @@ func checkHeader(h *archivepb.Header) error {
 		ok = false
 	}
 	if !ok {
-		return fmt.Errorf("%w: its header says nothing that can be", ErrFormat)
+		return fmt.Errorf("%w: the object's header is invalid", ErrFormat)
 	}
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 
 var (
 	// ErrNoSnapshot means that the archive has no snapshot from which the restore could begin.
-	ErrNoSnapshot = errors.New("snapshot: the archive holds no snapshot to begin with")
+	ErrNoSnapshot = errors.New("snapshot: the archive holds no snapshot to restore from")
 	// ErrNoKeyring means that the archive has no keyring, so no other object can be decrypted.
 	ErrNoKeyring = errors.New("snapshot: the archive holds no keyring")
 	// ErrUnreliableTimes means that objects have wrong or unconfirmed dates, so that a time selects no certain state.
@@ -199,7 +199,7 @@ func (a *Archive) IndexAt(ctx context.Context, list []ObjectInfo, incarnation ui
 	case err != nil:
 		return 0, err
 	case at == 0:
-		return 0, fmt.Errorf("%w (of %s or before)", ErrNoSnapshot, when.Format(time.RFC3339))
+		return 0, fmt.Errorf("%w (created at or before %s)", ErrNoSnapshot, when.Format(time.RFC3339))
 	}
 	return objects[at-1].Last, nil
 }
@@ -245,7 +245,7 @@ func (a *Archive) checkTimes(ctx context.Context, objects []ObjectInfo, at int, 
 	early, late := when.Add(-maxStoreSkew), when.Add(maxStoreSkew)
 	for _, item := range objects[at:] {
 		if !item.Modified.IsZero() && item.Modified.Before(early) {
-			return fmt.Errorf("%w (the store had index %d before that time)", ErrUnreliableTimes, item.Last)
+			return fmt.Errorf("%w (the backend had index %d before that time)", ErrUnreliableTimes, item.Last)
 		}
 	}
 	// A store also has late times for objects that were copied into it. So only a header proves disorder.

@@ -129,7 +129,7 @@ func (a *Archive) replaceCopy(ctx context.Context, to Bucket, i ObjectInfo, c Ci
 		return altered
 	}
 	if err := to.Delete(ctx, a.prefix+i.Name); err != nil {
-		return fmt.Errorf("%w; it cannot be replaced: %w", altered, err)
+		return fmt.Errorf("%w; failed to replace the corrupt copy: %w", altered, err)
 	}
 	return a.createAndVerify(ctx, to, i, body)
 }

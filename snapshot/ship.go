@@ -28,7 +28,7 @@ type Source interface {
 }
 
 // ErrCompacted means that the log no longer has the requested entries.
-var ErrCompacted = errors.New("snapshot: the log does not go back that far any more")
+var ErrCompacted = errors.New("snapshot: the requested Raft log entries were already compacted")
 
 // ShipperConfig has the settings of a Shipper. Zero durations and sizes mean the defaults.
 type ShipperConfig struct {
@@ -178,7 +178,7 @@ func (s *Shipper) Run(ctx context.Context) {
 		}
 		switch {
 		case errors.Is(err, ErrCompacted): // a snapshot replaces the missing entries
-			s.cfg.Logger.Warn("the log was compacted before it was in the archive; a snapshot closes the gap", "after index", at)
+			s.cfg.Logger.Warn("the Raft log was compacted before it was archived; uploading a snapshot to close the gap", "after index", at)
 			var last uint64
 			if last, err = s.snapshot(ctx); err == nil {
 				at = max(at, last)
@@ -196,7 +196,7 @@ func (s *Shipper) Run(ctx context.Context) {
 			continue
 		}
 		if first := s.recordError(err); first {
-			s.cfg.Logger.Warn("the log does not come into the archive; it is tried again, and writes go on", "error", err)
+			s.cfg.Logger.Warn("failed to upload the log to the archive; retrying, and writes continue", "error", err)
 		}
 		pause = min(max(2*pause, s.cfg.ShipInterval), s.cfg.MaxBackoff)
 		// Random, so that successive peers do not retry at the same moments.
@@ -253,7 +253,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	cut := uint64(0)
 	if plan.Last < known {
 		cut = known
-		s.cfg.Logger.Error("the end of the archive is missing, and is shipped again as far as possible", "shipped", known, "there", plan.Last)
+		s.cfg.Logger.Error("the newest objects of the archive are missing; uploading them again as far as possible", "shipped", known, "there", plan.Last)
 	}
 	if findings.IsNonEmpty() {
 		s.cfg.Logger.Error("the archive has objects that this cluster did not store; they are ignored", "objects", findings.String())
@@ -406,7 +406,7 @@ func (s *Shipper) takeScheduledSnapshot(ctx context.Context) {
 	}
 	s.snapshotBackoff = min(max(2*s.snapshotBackoff, 10*s.cfg.ShipInterval), maxSnapshotBackoff)
 	s.nextSnapshotAt, s.snapshotError = s.cfg.Now().Add(s.snapshotBackoff), "no new snapshot: "+err.Error()
-	s.cfg.Logger.Warn("a snapshot was not stored in the archive; it is tried again", "in", s.snapshotBackoff, "error", err)
+	s.cfg.Logger.Warn("failed to upload a snapshot to the archive; retrying", "in", s.snapshotBackoff, "error", err)
 }
 
 // SnapshotInterval returns the current time between two snapshots.

@@ -76,12 +76,12 @@ func ReadTar(file io.ReaderAt, size int64, name string) (*Tarball, error) {
 		}
 		switch {
 		case errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, tar.ErrHeader), errors.Is(err, tar.ErrFieldTooLong), errors.Is(err, tar.ErrInsecurePath):
-			return nil, bad("it is no tar file, or not a whole one")
+			return nil, bad("not a complete tar file")
 		case err != nil:
 			return nil, err
 		}
 		if len(t.entries) == maxTarEntries {
-			return nil, bad("it has too many objects")
+			return nil, bad("the tar file has too many objects")
 		}
 		offset, err := in.Seek(0, io.SeekCurrent)
 		if err != nil {
@@ -92,18 +92,18 @@ func ReadTar(file io.ReaderAt, size int64, name string) (*Tarball, error) {
 		case !ours || h.Typeflag != tar.TypeReg || len(h.PAXRecords) > 0 || h.Linkname != "":
 			return nil, bad(fmt.Sprintf("%.100q is not an object of an archive", h.Name))
 		case h.Size < 0 || h.Size > size-offset:
-			return nil, bad("it was cut off")
+			return nil, bad("the tar file is truncated")
 		}
 		t.entries = append(t.entries, tarEntry{Object{Name: h.Name, Size: h.Size, Modified: h.ModTime}, offset})
 		end = offset + (h.Size+511)/512*512
 	}
 	if size < end+1024 {
-		return nil, bad("its end is missing")
+		return nil, bad("the end of the tar file is missing")
 	}
 	slices.SortFunc(t.entries, func(x, y tarEntry) int { return cmp.Compare(x.Name, y.Name) })
 	for i := 1; i < len(t.entries); i++ {
 		if t.entries[i].Name == t.entries[i-1].Name {
-			return nil, bad("an object is in it twice")
+			return nil, bad("the tar file contains an object twice")
 		}
 	}
 	return t, nil
@@ -120,7 +120,7 @@ func (t *Tarball) Close() error {
 // String implements Bucket.
 func (t *Tarball) String() string { return t.name }
 
-var errReadOnly = fmt.Errorf("%w: a single-file archive is not changed", ErrForbidden)
+var errReadOnly = fmt.Errorf("%w: a single-file archive is read-only", ErrForbidden)
 
 // Create implements Bucket. It always returns ErrForbidden.
 func (t *Tarball) Create(context.Context, string, int64, io.ReadSeeker) error { return errReadOnly }
@@ -194,7 +194,7 @@ func (t *tarBucket) Create(ctx context.Context, name string, size int64, body io
 		return err
 	}
 	if size > maxTarEntryBytes {
-		return fmt.Errorf("%w: %d bytes are more than a single file takes; use a directory or bucket", ErrFormat, size)
+		return fmt.Errorf("%w: %d bytes exceed the limit of a single-file archive; use a directory or bucket", ErrFormat, size)
 	}
 	parts := append(t.buffered, tarPart{name, size, body})
 	total := int64(1024) // end of a tar file

@@ -27,7 +27,7 @@ func (f Findings) String() (text string) {
 	for _, part := range []struct {
 		list []ObjectInfo
 		what string
-	}{{f.Forged, "with a name that this cluster did not give"}, {f.Ahead, "of a state that this cluster never had"}, {f.Altered, "with changed content"}} {
+	}{{f.Forged, "with a name that this cluster did not sign"}, {f.Ahead, "of a state that this cluster never had"}, {f.Altered, "with changed content"}} {
 		if len(part.list) == 0 {
 			continue
 		}

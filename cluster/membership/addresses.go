@@ -110,7 +110,7 @@ func (ms *Members) probeAddress(ctx context.Context, id, address string) error {
 	case err == nil:
 		return nil
 	case errors.As(err, &dns):
-		return fmt.Errorf("%w: %s is a name that resolves to nothing: %w", ErrAddressUnreachable, address, err)
+		return fmt.Errorf("%w: cannot resolve %s: %w", ErrAddressUnreachable, address, err)
 	}
 	return fmt.Errorf("%w: %s: %w", ErrAddressUnreachable, address, err)
 }
@@ -155,7 +155,7 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 	}
 	if why := err.Error(); why != p.lastError && ms.ctx.Err() == nil {
 		p.lastError = why
-		ms.cfg.Logger.Warn("the cluster has another address for this peer, and does not take the one that it has now; it is tried again", "has", string(s.Address), "now", ms.cfg.Advertise, "error", err)
+		ms.cfg.Logger.Warn("failed to update this peer's address in the cluster configuration; retrying", "has", string(s.Address), "now", ms.cfg.Advertise, "error", err)
 	}
 }
 

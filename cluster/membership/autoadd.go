@@ -45,7 +45,7 @@ func (ms *Members) autoAddLearner(ctx context.Context, req *peerpb.AdmitRequest)
 		return
 	}
 	if err := ms.cfg.AutoAddPeer(ctx, settingAutoJoin, req.GetId(), req.GetAddress()); err != nil {
-		ms.cfg.Logger.Warn("a new peer could not be added; it asks again", "id", req.GetId(), "error", err)
+		ms.cfg.Logger.Warn("failed to add a new peer automatically; the peer will retry", "id", req.GetId(), "error", err)
 	}
 }
 
@@ -57,7 +57,7 @@ func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 	for _, p := range ms.marker.Load().GetAwaited() {
 		if _, member := ms.suffrage(p.GetId()); !member {
 			if failed := ms.cfg.AutoAddPeer(ctx, settingRestoreLatest, p.GetId(), p.GetAddress()); failed != nil {
-				err = errors.Join(err, fmt.Errorf("taking in %s: %w", p.GetId(), failed))
+				err = errors.Join(err, fmt.Errorf("failed to add peer %s: %w", p.GetId(), failed))
 				continue
 			}
 		}
@@ -73,7 +73,7 @@ func (ms *Members) autoAddPeers(ctx context.Context) (done bool, err error) {
 		if member && !voter {
 			failed := ms.cfg.AutoAddPeer(ctx, setting, p.GetId(), "")
 			if failed != nil && !errors.Is(failed, ErrNotCaughtUp) {
-				err = errors.Join(err, fmt.Errorf("giving %s its vote: %w", p.GetId(), failed))
+				err = errors.Join(err, fmt.Errorf("failed to promote peer %s: %w", p.GetId(), failed))
 			}
 			if failed != nil {
 				continue

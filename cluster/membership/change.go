@@ -56,7 +56,7 @@ func (ms *Members) applyChange(ctx context.Context, op peerpb.ChangeRequest_Op, 
 	case op == peerpb.ChangeRequest_OP_REMOVE:
 		return ms.removeOrDemote(ctx, now, member, raft.RemoveServer)
 	}
-	return fmt.Errorf("%w: this version does not know the change %d", ErrInvalidChange, op)
+	return fmt.Errorf("%w: this version does not support membership operation %d", ErrInvalidChange, op)
 }
 
 // indexedConfiguration is the configuration that a change is based on, and its index in the log.
@@ -100,14 +100,14 @@ func (ms *Members) updateMemberAddress(ctx context.Context, now indexedConfigura
 	}
 	switch {
 	case id == ms.cfg.ID:
-		ms.cfg.Logger.Info("this peer has moved", "from", member.Address, "to", address)
+		ms.cfg.Logger.Info("updating this peer's address in the cluster configuration", "from", member.Address, "to", address)
 		return ms.log.Change(ctx, raft.AddVoter, newVoter(id, address), now.index)
 	case member.Suffrage == raft.Voter:
 		if self, ok := findServer(now.Configuration, ms.cfg.ID); ok && ms.cfg.Advertise != "" && string(self.Address) != ms.cfg.Advertise {
 			// Otherwise the moved peers could take leadership from each other before they use it.
-			return fmt.Errorf("%w: the leader has moved, too, and says so first", mux.ErrNotReady)
+			return fmt.Errorf("%w: the leader must update its own address first", mux.ErrNotReady)
 		}
-		ms.cfg.Logger.Info("a voter has moved: it leads, to say so", "id", id, "from", member.Address, "to", address)
+		ms.cfg.Logger.Info("transferring leadership to a voter so that it can update its address", "id", id, "from", member.Address, "to", address)
 		if err := ms.log.Transfer(ctx, id); err != nil {
 			return fmt.Errorf("%w: %w", mux.ErrNotReady, err)
 		}
@@ -132,7 +132,7 @@ func (ms *Members) removeOrDemote(ctx context.Context, now indexedConfiguration,
 		}
 		return errNotLeader
 	}
-	ms.cfg.Logger.Info("a member leaves the configuration, or becomes a learner", "id", id, "removed", how == raft.RemoveServer)
+	ms.cfg.Logger.Info("removing or demoting a member", "id", id, "removed", how == raft.RemoveServer)
 	return ms.log.Change(ctx, how, member, now.index)
 }
 
@@ -180,7 +180,7 @@ func (ms *Members) checkNewPeerData(ctx context.Context, id, address string) err
 		string(held.GetClusterId()) == string(own.GetClusterId()) && held.GetIncarnation() == own.GetIncarnation() {
 		return nil
 	}
-	return fmt.Errorf("%w: %s holds data of cluster %x, incarnation %d; this cluster is %x, incarnation %d. Look at the secrets of both first. "+
+	return fmt.Errorf("%w: %s holds data of cluster %x, incarnation %d; this cluster is %x, incarnation %d. Compare the secrets of both first. "+
 		"If those of %s are not needed: stop it, move raft/ out of its data directory, leave audit/ there, start it with --join, and add it again",
 		mux.ErrForeignData, id, held.GetClusterId(), held.GetIncarnation(), own.GetClusterId(), own.GetIncarnation(), id)
 }

@@ -64,7 +64,7 @@ func (ms *Members) runMembershipCheck() {
 		switch s.verdict {
 		case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
 			if ms.removed.CompareAndSwap(false, true) {
-				ms.cfg.Logger.Error("this peer was removed from the cluster; it serves nothing")
+				ms.cfg.Logger.Error("this peer was removed from the cluster and no longer serves requests")
 			}
 			stranger = true
 			ms.setProblem(ErrRemoved)

@@ -43,11 +43,11 @@ func (ms *Members) runDeadMemberCleanup() {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
-		ms.cfg.Logger.Warn("a member is taken for dead and is removed", "id", id, "silent", silent)
+		ms.cfg.Logger.Warn("removing a member that has been unreachable for too long", "id", id, "silent", silent)
 		err := ms.cfg.RemoveDead(ctx, id, silent)
 		cancel()
 		if err != nil {
-			ms.cfg.Logger.Warn("a dead member could not be removed; it is tried again", "id", id, "error", err)
+			ms.cfg.Logger.Warn("failed to remove a dead member; retrying", "id", id, "error", err)
 		}
 	}
 }

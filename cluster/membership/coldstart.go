@@ -70,10 +70,10 @@ func isColdStartPending(m *peerpb.Marker) bool {
 func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 	switch {
 	case !ms.cfg.ColdStart:
-		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; start all with --restore-latest to go on, or give that up: start it with another, empty --data-dir",
+		return fmt.Errorf("%w: this peer began to restore incarnation %d of cluster %x; start all peers with --restore-latest to continue, or abandon the restore: start this peer with another, empty --data-dir",
 			ErrColdStart, m.GetIncarnation(), m.GetClusterId())
 	case m != nil && !isSamePeerList(m.GetPeers(), ms.initialPeers()):
-		return fmt.Errorf("%w: restoring began with the peers %s, and these are %s", ErrPeerListMismatch, formatPeers(m.GetPeers()), formatPeers(ms.initialPeers()))
+		return fmt.Errorf("%w: the restore began with the peers %s, but the configured peers are %s", ErrPeerListMismatch, formatPeers(m.GetPeers()), formatPeers(ms.initialPeers()))
 	}
 	if err := ms.checkAllPeersEmpty(ctx); err != nil {
 		return err
@@ -113,7 +113,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return mux.ErrStopped
 	}
 	if err := ms.writeSeed(state); err != nil {
-		return fmt.Errorf("keep the state to begin with: %w", err)
+		return fmt.Errorf("failed to write the restored state: %w", err)
 	}
 	others := slices.DeleteFunc(ms.initialPeers(), func(p *peerpb.Member) bool { return p.GetId() == ms.cfg.ID })
 	m = proto.Clone(m).(*peerpb.Marker)
@@ -122,7 +122,7 @@ func (ms *Members) coldStart(ctx context.Context, m *peerpb.Marker) error {
 		return err
 	}
 	failpoint.Hit(failpoint.ClusterColdSeeded)
-	ms.cfg.Logger.Warn("the cluster begins with the state in the archive", "cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
+	ms.cfg.Logger.Warn("starting the cluster from the state in the archive", "cluster", fmt.Sprintf("%x", m.GetClusterId()), "incarnation", m.GetIncarnation(), "index", state.StateIndex)
 	return ms.startRaft()
 }
 
@@ -143,7 +143,7 @@ func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 	err := ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT, ColdStart: true}, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY && data == nil:
-			data = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data nothing is restored from the archive. With a majority of such peers, take those that lost theirs in again: "+
+			data = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s has the data of cluster %x, incarnation %d, and while any peer has data nothing is restored from the archive. If a majority still has its data, re-add the peers that lost theirs: "+
 				"'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'; only if that majority is permanently lost, 'spikectl cluster recover' on the peer with the newest data. That data may be newer than the archive: keep it",
 				ErrColdStart, id, r.GetClusterId(), r.GetIncarnation())}
 		case r.GetPhase() == peerpb.Phase_PHASE_PREPARED && other == nil:
@@ -161,7 +161,7 @@ func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 	case other != nil:
 		return other
 	case err != nil:
-		return fmt.Errorf("the cluster is restored only when every peer is seen to be empty: %w", err)
+		return fmt.Errorf("the restore waits until every peer has confirmed that it is empty: %w", err)
 	}
 	return nil
 }

@@ -14,18 +14,18 @@ var (
 	// ErrNotCaughtUp: the learner lacks too many entries to be promoted; see NotCaughtUpError.
 	ErrNotCaughtUp = errors.New("the learner has not caught up")
 	// ErrQuorumAtRisk: too few voters would be alive after the change; see QuorumError.
-	ErrQuorumAtRisk = errors.New("too few voters would be left alive")
+	ErrQuorumAtRisk = errors.New("the change would leave too few live voters for a quorum")
 	// ErrChangeInProgress: another change of the members is in progress, or was made in between.
 	// Nothing was changed.
-	ErrChangeInProgress = errors.New("another change of the members is under way; look at them, then try again")
+	ErrChangeInProgress = errors.New("another membership change is in progress; check the members, then retry")
 	// ErrMemberExists: a member already has this id or this address.
-	ErrMemberExists = errors.New("there is such a member already")
+	ErrMemberExists = errors.New("a member with this id or address already exists")
 	// ErrInvalidChange: the requested change is not possible.
-	ErrInvalidChange = errors.New("not a possible change of the members")
+	ErrInvalidChange = errors.New("invalid membership change")
 	// ErrAddressUnreachable: the peer was not found at the given address.
-	ErrAddressUnreachable = errors.New("the peer does not answer at this address")
+	ErrAddressUnreachable = errors.New("the peer is unreachable at this address")
 
-	errNotLeader = fmt.Errorf("%w: this peer does not lead", mux.ErrNoLeader)
+	errNotLeader = fmt.Errorf("%w: this peer is not the leader", mux.ErrNoLeader)
 )
 
 // Reasons why a peer does not form, join or belong to a cluster.
@@ -36,7 +36,7 @@ var (
 	ErrFormatLevelTooNew = errors.New("the cluster uses a newer format level than this version knows; run a newer version")
 	// ErrVoterWiped: this peer is empty, but was a voter when the others formed the cluster. So it lost
 	// its data. An operator has to remove it and add it again, as a learner.
-	ErrVoterWiped = errors.New("this peer lost its data: the others have formed the cluster already, and it may have voted there. Take it in again, at a peer that serves: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'")
+	ErrVoterWiped = errors.New("this peer lost its data: the others have formed the cluster already, and it may have voted there. Re-add it through a healthy peer: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'")
 	// ErrPeerListMismatch: two peers were configured with different lists of peers.
 	ErrPeerListMismatch = errors.New("the peers are configured with different lists of peers; make them identical")
 	// ErrRemoved: this peer is no longer a member.
@@ -44,7 +44,7 @@ var (
 
 	// errKeepDataHint is added to mux.ErrForeignData when that data could be the last copy.
 	errKeepDataHint = errors.New("delete no data, it may be the last copy. Check --data-dir of both peers. " +
-		"Only if the cluster that you want has permanently lost its majority, stop its peer and go on from it with 'spikectl cluster recover'. " +
+		"Only if the cluster that you want has permanently lost its majority, stop its surviving peer and recover from it with 'spikectl cluster recover'. " +
 		"For a new cluster, start the peer that has old data with another, empty --data-dir")
 )
 
@@ -54,18 +54,18 @@ var (
 	ErrCorruptMarker = errors.New("the cluster marker of this peer is damaged: " + storage.RejoinHint)
 	// ErrRaftDataLost: the marker says that this peer has run Raft, but its Raft data is gone. Without
 	// that data it could vote twice in a term, so it must not start.
-	ErrRaftDataLost = errors.New("the Raft data of this peer is gone: " + storage.RejoinHint)
+	ErrRaftDataLost = errors.New("the Raft data of this peer is missing: " + storage.RejoinHint)
 	// ErrRecoveryInterrupted: a recovery of this data was interrupted.
 	ErrRecoveryInterrupted = errors.New("the recovery of this peer was interrupted; run the same 'spikectl cluster recover' again")
 	// ErrSuperseded: an operator recovered the cluster without this peer.
-	ErrSuperseded = errors.New("the cluster was recovered from another peer, and what this one holds is of the time before: " + storage.RejoinHint +
+	ErrSuperseded = errors.New("the cluster was recovered from another peer, and this peer's data predates that recovery: " + storage.RejoinHint +
 		". If that recovery was a mistake: docs/recovery.md, 'If the recovery was a mistake'")
 	// ErrOtherPeerHasNewerData: another survivor has entries that this peer lacks.
 	ErrOtherPeerHasNewerData = errors.New("another peer holds newer data: recover that one")
 	// ErrNothingToRecover: the data belongs to a peer that never ran in a cluster.
 	ErrNothingToRecover = errors.New("this data directory holds no cluster's data")
 	// ErrDirNotEmpty: the new data directory exists already, and is not empty.
-	ErrDirNotEmpty = errors.New("there is something in this directory already")
+	ErrDirNotEmpty = errors.New("the directory is not empty")
 )
 
 // NotCaughtUpError is ErrNotCaughtUp with the learner's indexes, which are indexes of commands.
@@ -75,7 +75,7 @@ type NotCaughtUpError struct {
 }
 
 func (e *NotCaughtUpError) Error() string {
-	return fmt.Sprintf("%v: %s has applied %d of %d, and may be %d behind; wait, then try again", ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.MaxLag)
+	return fmt.Sprintf("%v: %s has applied index %d of %d, and may lag by at most %d; wait, then retry", ErrNotCaughtUp, e.ID, e.Applied, e.Commit, e.MaxLag)
 }
 
 func (e *NotCaughtUpError) Unwrap() error { return ErrNotCaughtUp }
@@ -91,7 +91,7 @@ func (e *QuorumError) Error() string {
 	if e.Voters == 0 {
 		return fmt.Sprintf("%v: %s is the last voter", ErrQuorumAtRisk, e.ID)
 	}
-	return fmt.Sprintf("%v: without %s %d of %d voters must be alive, and these do not answer: %s",
+	return fmt.Sprintf("%v: without %s %d of %d voters must be alive, but these are unreachable: %s",
 		ErrQuorumAtRisk, e.ID, e.Need, e.Voters, strings.Join(e.Unreachable, ", "))
 }
 

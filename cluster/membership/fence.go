@@ -64,13 +64,13 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	known := slices.Contains(m.GetApart(), s.GetIncarnation())
 	if known || ms.IsStable() {
 		ms.splitBrainTicks.Store(splitBrainAlarmTicks)
-		ms.alarms.Raise(alarm.PeerSplitBrain, fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) went on, and both serve. "+
-			"Keep applications away from %s, compare the secrets of both, then stop it. If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, start it, and take it in again: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
+		ms.alarms.Raise(alarm.PeerSplitBrain, fmt.Sprintf("%s was recovered into a cluster of its own (incarnation %d) while this one (incarnation %d) kept running, and both serve requests. "+
+			"Keep applications away from %s, compare the secrets of both, then stop it. If those of %s are not needed: move raft/ out of its data directory, leave audit/ there, start it, and re-add it: 'spikectl cluster remove ID', then 'spikectl cluster join ID HOST:PORT'",
 			from, s.GetIncarnation(), m.GetIncarnation(), from, from))
 		if !known {
 			m.Apart = append(m.Apart, s.GetIncarnation())
 			if err := ms.setMarker(m, m.GetPhase()); err != nil {
-				ms.cfg.Logger.Error("keep the cluster marker", "error", err)
+				ms.cfg.Logger.Error("failed to write the cluster marker file", "error", err)
 			}
 		}
 		return
@@ -78,10 +78,10 @@ func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	m.SupersededBy, m.Phase = s.GetIncarnation(), peerpb.Phase_PHASE_SUPERSEDED
 	// After a failure, the peer learns this again at its next start.
 	if err := WriteMarker(ms.cfg.Dir, m); err != nil {
-		ms.cfg.Logger.Error("keep the cluster marker", "error", err)
+		ms.cfg.Logger.Error("failed to write the cluster marker file", "error", err)
 	}
 	ms.marker.Store(m) // later writes of the marker keep this
-	ms.log.Fail(fmt.Errorf("%w (this peer is of incarnation %d, the cluster of %d)", ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
+	ms.log.Fail(fmt.Errorf("%w (this peer has incarnation %d, the cluster has %d)", ErrSuperseded, m.GetIncarnation(), s.GetIncarnation()))
 }
 
 // IsStable reports whether this peer has had a leader for at least Timing.StableAfter. From then on it

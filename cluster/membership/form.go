@@ -124,7 +124,7 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 	}
 	if m.GetPhase() == peerpb.Phase_PHASE_PREPARED {
 		if !isSamePeerList(m.GetPeers(), ms.initialPeers()) {
-			return false, fmt.Errorf("%w: forming began with other peers than are configured now", ErrPeerListMismatch)
+			return false, fmt.Errorf("%w: cluster formation began with a different list of peers than is configured now", ErrPeerListMismatch)
 		}
 		req := &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_PREPARE, ClusterId: m.GetClusterId(), Incarnation: m.GetIncarnation()}
 		if err := ms.sendFormToAll(ctx, req, func(id string, r *peerpb.FormResponse) error {
@@ -132,7 +132,7 @@ func (ms *Members) formWithPeers(ctx context.Context, m *peerpb.Marker) (done bo
 				return err
 			}
 			if r.GetPhase() < peerpb.Phase_PHASE_PREPARED {
-				return fmt.Errorf("peer %s is not prepared", id)
+				return fmt.Errorf("peer %s is not yet prepared to form the cluster", id)
 			}
 			return nil
 		}); err != nil {
@@ -167,13 +167,13 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 	_ = ms.sendFormToAll(ctx, &peerpb.FormRequest{Step: peerpb.FormRequest_STEP_INSPECT}, func(id string, r *peerpb.FormResponse) error {
 		switch {
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY && ms.cfg.ColdStart:
-			found = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s is of cluster %x, incarnation %d, and this one waits to be taken in", ErrNotAdmitted, id, r.GetClusterId(), r.GetIncarnation())}
+			found = &remoteError{ErrVoterWiped, fmt.Sprintf("%v: peer %s belongs to cluster %x, incarnation %d, and this peer waits to be added", ErrNotAdmitted, id, r.GetClusterId(), r.GetIncarnation())}
 		case r.GetPhase() >= peerpb.Phase_PHASE_READY:
 			found = alreadyFormedError(id, r)
 		case found == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
 			found = ms.peerListMismatchError(id, r)
 		case found == nil && r.GetColdStart() != ms.cfg.ColdStart:
-			found = fmt.Errorf("%w; peer %s has it: %t", ErrRestoreFlagMismatch, id, r.GetColdStart())
+			found = fmt.Errorf("%w; peer %s has the flag: %t", ErrRestoreFlagMismatch, id, r.GetColdStart())
 		}
 		return nil
 	})
@@ -183,7 +183,7 @@ func (ms *Members) diagnoseFormationWait(ctx context.Context) error {
 	case found != nil:
 		return found
 	case ms.cfg.ColdStart:
-		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status says what for", mux.ErrNotReady, ms.cfg.Peers[0].ID)
+		return fmt.Errorf("%w: waiting for %s to restore the cluster from the archive; its status shows the reason", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 	}
 	return fmt.Errorf("%w: waiting for %s to form the cluster", mux.ErrNotReady, ms.cfg.Peers[0].ID)
 }
@@ -200,7 +200,7 @@ func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.
 	case r.GetVerdict() == peerpb.FormResponse_VERDICT_PEERS_DIFFER || m == nil && !isSamePeerList(r.GetPeers(), ms.initialPeers()):
 		return ms.peerListMismatchError(id, r)
 	case m == nil && r.GetColdStart():
-		return fmt.Errorf("%w; peer %s has it", ErrRestoreFlagMismatch, id)
+		return fmt.Errorf("%w; peer %s has the flag", ErrRestoreFlagMismatch, id)
 	case r.GetVerdict() != peerpb.FormResponse_VERDICT_OK:
 		return fmt.Errorf("peer %s: %v", id, r.GetVerdict())
 	}
@@ -210,7 +210,7 @@ func (ms *Members) checkCanPrepare(id string, r *peerpb.FormResponse, m *peerpb.
 // alreadyFormedError returns the error of an empty peer that meets a formed one. The empty peer cannot
 // tell which of the two has the wrong data directory.
 func alreadyFormedError(id string, r *peerpb.FormResponse) error {
-	return fmt.Errorf("peer %s has formed cluster %x; either %w, or there %w", id, r.GetClusterId(), ErrVoterWiped, mux.ErrForeignData)
+	return fmt.Errorf("peer %s has formed cluster %x; either %w, or on that peer %w", id, r.GetClusterId(), ErrVoterWiped, mux.ErrForeignData)
 }
 
 func (ms *Members) peerListMismatchError(id string, r *peerpb.FormResponse) error {

@@ -42,7 +42,7 @@ func (ms *Members) queryStatus(ctx context.Context, ids []string) (s membershipS
 	if ms.cfg.FormatLevels != nil {
 		req.Level, _ = ms.cfg.FormatLevels()
 	}
-	err = fmt.Errorf("%w: no peer to ask", mux.ErrNotReady)
+	err = fmt.Errorf("%w: no other peer is known", mux.ErrNotReady)
 	for _, id := range ids {
 		resp, askErr := ms.sendAdmit(ctx, id, req)
 		if askErr == nil && resp.GetVerdict() != peerpb.AdmitResponse_VERDICT_UNKNOWN {
@@ -52,7 +52,7 @@ func (ms *Members) queryStatus(ctx context.Context, ids []string) (s membershipS
 			}, id, nil
 		}
 		if askErr == nil {
-			askErr = fmt.Errorf("%w: peer %s knows no leader that could tell", mux.ErrNotReady, id)
+			askErr = fmt.Errorf("%w: peer %s cannot confirm the membership without a leader", mux.ErrNotReady, id)
 		}
 		err = askErr
 	}
@@ -83,19 +83,19 @@ func (ms *Members) joinStep(ctx context.Context) error {
 	case peerpb.AdmitResponse_VERDICT_LEARNER:
 	case peerpb.AdmitResponse_VERDICT_VOTER:
 		if ms.canAutoJoin(ms.cfg.ID) {
-			return &remoteError{ErrVoterWiped, fmt.Sprintf("cluster %x: this peer lost its data, and it may have voted there. It joins again by itself after 'spikectl cluster remove %s', at a peer that serves", s.clusterID, ms.cfg.ID)}
+			return &remoteError{ErrVoterWiped, fmt.Sprintf("cluster %x: this peer lost its data, and it may have voted there. It rejoins automatically after you run 'spikectl cluster remove %s' against a healthy peer", s.clusterID, ms.cfg.ID)}
 		}
 		return fmt.Errorf("cluster %x: %w", s.clusterID, ErrVoterWiped)
 	case peerpb.AdmitResponse_VERDICT_NO_MEMBER:
 		if ms.cfg.ColdStart {
-			return fmt.Errorf("cluster %x: %w: %s takes it in by itself if that cluster was just restored; else 'spikectl cluster join %s HOST:PORT' does", s.clusterID, ErrNotAdmitted, ms.cfg.Peers[0].ID, ms.cfg.ID)
+			return fmt.Errorf("cluster %x: %w: %s adds it automatically if that cluster was just restored; otherwise run 'spikectl cluster join %s HOST:PORT'", s.clusterID, ErrNotAdmitted, ms.cfg.Peers[0].ID, ms.cfg.ID)
 		}
-		return fmt.Errorf("cluster %x: %w: it joins by itself after 'spikectl cluster join %s HOST:PORT', at a peer that serves", s.clusterID, ErrNotAdmitted, ms.cfg.ID)
+		return fmt.Errorf("cluster %x: %w: it joins after you run 'spikectl cluster join %s HOST:PORT' against a healthy peer", s.clusterID, ErrNotAdmitted, ms.cfg.ID)
 	default:
 		return ms.rejectionError(s, at)
 	}
 	if len(s.clusterID) != 16 || s.incarnation == 0 || len(s.members) == 0 {
-		return fmt.Errorf("%w: peer %s did not say of which cluster it is", mux.ErrNotReady, at)
+		return fmt.Errorf("%w: peer %s did not report its cluster id", mux.ErrNotReady, at)
 	}
 	ms.stepMu.Lock()
 	defer ms.stepMu.Unlock()
@@ -127,7 +127,7 @@ func (ms *Members) rejectionError(s membershipStatus, at string) error {
 			return fmt.Errorf("%w: peer %s holds data of cluster %x, this peer of %x; %w",
 				mux.ErrForeignData, at, s.clusterID, m.GetClusterId(), errKeepDataHint)
 		}
-		return fmt.Errorf("%w: peer %s is of cluster %x incarnation %d, this peer has the data of %x incarnation %d",
+		return fmt.Errorf("%w: peer %s belongs to cluster %x incarnation %d, this peer has the data of %x incarnation %d",
 			mux.ErrForeignData, at, s.clusterID, s.incarnation, m.GetClusterId(), m.GetIncarnation())
 	case peerpb.AdmitResponse_VERDICT_WRONG_ID:
 		return fmt.Errorf("%w: this peer is configured as %q, but its certificate has another id", mux.ErrWrongPeer, ms.cfg.ID)

@@ -135,7 +135,7 @@ func (ms *Members) setMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
 	m.Phase = phase
 	if err := WriteMarker(ms.cfg.Dir, m); err != nil {
-		return fmt.Errorf("keep the cluster marker: %w", err)
+		return fmt.Errorf("failed to write the cluster marker file: %w", err)
 	}
 	ms.marker.Store(m)
 	if h := ms.cfg.AfterMarker; h != nil {
@@ -157,7 +157,7 @@ func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Optio
 	switch {
 	case err != nil:
 	case phase < peerpb.Phase_PHASE_READY && has && !isColdStartPending(m): // see seed
-		err = fmt.Errorf("%w: %s has Raft data, but no marker says of which cluster", mux.ErrForeignData, dir)
+		err = fmt.Errorf("%w: %s has Raft data, but no cluster marker file", mux.ErrForeignData, dir)
 	case phase >= peerpb.Phase_PHASE_STARTED:
 		// The library also takes snapshots for state. But only the log file has the term and the
 		// vote, and a peer that ever ran has a term.

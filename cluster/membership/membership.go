@@ -225,7 +225,7 @@ func (ms *Members) setProblem(err error) {
 	ms.problem = err
 	ms.mu.Unlock()
 	if err != nil && ms.ctx.Err() == nil && (was == nil || was.Error() != err.Error()) {
-		ms.cfg.Logger.Warn("forming the cluster does not proceed", "reason", err)
+		ms.cfg.Logger.Warn("this peer cannot form or join the cluster yet", "reason", err)
 	}
 }
 

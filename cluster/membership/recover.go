@@ -117,7 +117,7 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 		return before, 0, fmt.Errorf("%s: %w", r.Dir, ErrSuperseded)
 	}
 	if len(before.Members) == 0 {
-		return before, 0, fmt.Errorf("%s: %w: it was let in, and was sent nothing yet", r.Dir, ErrNothingToRecover)
+		return before, 0, fmt.Errorf("%s: %w: the peer was admitted, but has not received any data yet", r.Dir, ErrNothingToRecover)
 	}
 	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(before.Members) == 1 && before.Members[0] == (Member{before.ID, r.Address, true}) {
 		return before, before.Incarnation, nil // recovered already
@@ -125,11 +125,11 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 	for _, o := range r.OtherSurvivors {
 		switch {
 		case o.ID == before.ID:
-			return before, 0, fmt.Errorf("%w: a report on %s itself", ErrInvalidChange, o.ID)
+			return before, 0, fmt.Errorf("%w: the list of other survivors contains %s itself", ErrInvalidChange, o.ID)
 		case o.ClusterID != before.ClusterID:
-			return before, 0, fmt.Errorf("%w: peer %s is of cluster %x, this data of %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
+			return before, 0, fmt.Errorf("%w: peer %s belongs to cluster %x, this data to %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
 		case o.Incarnation > before.Incarnation:
-			return before, 0, fmt.Errorf("%w: peer %s is of incarnation %d, this data of %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
+			return before, 0, fmt.Errorf("%w: peer %s has incarnation %d, this data has %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
 		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
 			return before, 0, fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrOtherPeerHasNewerData,
 				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)

@@ -17,7 +17,7 @@ func ValidateID(id string) error {
 	if id == "" || len(id) > mux.MaxIDLen || strings.ContainsFunc(id, func(r rune) bool {
 		return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' || r == '.')
 	}) {
-		return fmt.Errorf("cluster: %q is not a peer id: 1 to %d letters, digits, '-', '_' or '.'", id, mux.MaxIDLen)
+		return fmt.Errorf("cluster: %q is not a valid peer id: must be 1 to %d letters, digits, '-', '_' or '.'", id, mux.MaxIDLen)
 	}
 	return nil
 }
@@ -25,7 +25,7 @@ func ValidateID(id string) error {
 func validateAddress(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil || host == "" || port == "" || len(address) > 300 {
-		return fmt.Errorf("%w: %q is not an address host:port", ErrInvalidChange, address)
+		return fmt.Errorf("%w: address %q must have the form host:port", ErrInvalidChange, address)
 	}
 	return nil
 }
@@ -115,7 +115,7 @@ func (ms *Members) requestChangeOnce(ctx context.Context, op peerpb.ChangeReques
 	}
 	resp, err := peerpb.NewPeerClient(conn).Change(ctx, &peerpb.ChangeRequest{Scope: ms.Scope(), Op: op, Id: id, Address: address})
 	if err != nil {
-		return fmt.Errorf("%w: asked leader %s: %w", mux.ErrUnknownOutcome, leader, err)
+		return fmt.Errorf("%w: the request to leader %s failed: %w", mux.ErrUnknownOutcome, leader, err)
 	}
 	return decodeChangeResult(id, resp)
 }
@@ -126,7 +126,7 @@ func (ms *Members) Change(ctx context.Context, req *peerpb.ChangeRequest) (*peer
 		return &peerpb.ChangeResponse{Verdict: peerpb.ChangeResponse_VERDICT_FOREIGN}, nil
 	}
 	if from, err := mux.CallerID(ctx); err != nil || req.GetOp() == peerpb.ChangeRequest_OP_MOVE && from != req.GetId() {
-		return encodeChangeResult(fmt.Errorf("%w: a peer moves itself alone", ErrInvalidChange)), nil
+		return encodeChangeResult(fmt.Errorf("%w: a peer may change only its own address", ErrInvalidChange)), nil
 	}
 	return encodeChangeResult(ms.applyChange(ctx, req.GetOp(), req.GetId(), req.GetAddress())), nil
 }
@@ -191,5 +191,5 @@ func decodeChangeResult(id string, resp *peerpb.ChangeResponse) error {
 			return &remoteError{v.err, resp.GetMessage()}
 		}
 	}
-	return fmt.Errorf("%w: the leader answered %v", mux.ErrUnknownOutcome, resp.GetVerdict())
+	return fmt.Errorf("%w: unexpected response from the leader: %v", mux.ErrUnknownOutcome, resp.GetVerdict())
 }

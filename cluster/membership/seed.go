@@ -41,7 +41,7 @@ func Seed(ctx context.Context, s SeedOptions) error {
 		return err
 	}
 	if s.ID == "" || s.ClusterID == [16]byte{} || s.Incarnation == 0 || s.Term == 0 || s.Index < s.StateIndex || s.Term < s.StateTerm {
-		return fmt.Errorf("%w: a seed without an identity, or whose log ends before its state", ErrInvalidChange)
+		return fmt.Errorf("%w: the initial state has no cluster identity, or its log ends before the state", ErrInvalidChange)
 	}
 	if list, err := os.ReadDir(s.Dir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
@@ -69,7 +69,7 @@ func Seed(ctx context.Context, s SeedOptions) error {
 		return durable.SyncDir(filepath.Dir(filepath.Clean(s.Dir)))
 	}
 	_ = os.RemoveAll(staging)
-	return fmt.Errorf("make the data of peer %s: %w", s.ID, err)
+	return fmt.Errorf("failed to create the data directory of peer %s: %w", s.ID, err)
 }
 
 func (s SeedOptions) write(ctx context.Context, dir string) error {

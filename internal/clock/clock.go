@@ -242,7 +242,7 @@ func (c *Clock) syncWithVoters(ctx context.Context) {
 	switch isWrong := r.isSplit || r.skew.Abs() > Tolerance; {
 	case isWrong && previous.alarmSince.IsZero():
 		r.alarmSince = now.Add(-r.skew)
-		c.cfg.Logger.Error("the clocks of the peers differ", "detail", r.alarmDetail())
+		c.cfg.Logger.Error("clock skew detected between the peers", "detail", r.alarmDetail())
 	case isWrong:
 		r.alarmSince = previous.alarmSince
 	case !previous.alarmSince.IsZero():

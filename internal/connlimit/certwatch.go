@@ -24,7 +24,7 @@ type watchedConn struct {
 	expiryTimer *time.Timer
 }
 
-var errCertExpired = errors.New("its certificate has ended")
+var errCertExpired = errors.New("the certificate of the connection has expired")
 
 // WatchCert closes a connection that this process has dialled when the gate would no longer accept the
 // other side. The caller must call stop when the connection ends.

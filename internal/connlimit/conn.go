@@ -49,7 +49,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	c.isServerTurn.Store(true)
 	if c.received += n; c.received > maxHandshakeBytes {
-		return 0, errors.New("the handshake is too long")
+		return 0, errors.New("the TLS handshake exceeds the size limit")
 	}
 	if err == nil {
 		err = c.acquireCPU()

@@ -281,7 +281,7 @@ func TestBusyConnectionsCannotHoldAllSlots(t *testing.T) {
 	}
 }
 
-// A connection ends when its authority is no longer trusted, and when its certificate has ended.
+// A connection ends when its authority is no longer trusted, and when the certificate of the connection has expired.
 func TestConnectionClosesWhenCertIsUntrusted(t *testing.T) {
 	t.Parallel()
 	p := open(t, connlimit.Config{Limits: connlimit.Limits{Total: 8, PerIdentity: 8}, CertGrace: 10 * time.Millisecond})

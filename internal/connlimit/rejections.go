@@ -70,7 +70,7 @@ func (r *rejectionLog) add(why rejectReason, client string, err error) {
 	if why == reasonIdleEvicted { // harmless: clients connect again
 		level = slog.LevelInfo
 	}
-	r.log.Log(context.Background(), level, "connections were refused; their number is logged once a minute", args...)
+	r.log.Log(context.Background(), level, "connections were rejected or closed; the count is logged once a minute", args...)
 }
 
 func (r *rejectionLog) counts() map[string]uint64 {

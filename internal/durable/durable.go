@@ -87,7 +87,7 @@ func SyncDir(dir string) error {
 		err = errors.Join(file.Sync(), file.Close())
 	}
 	if err != nil {
-		return fmt.Errorf("the names in %s could not be made durable; it must be readable, on a working disk: %w", dir, err)
+		return fmt.Errorf("failed to fsync the directory %s; check that it is readable and that the disk works: %w", dir, err)
 	}
 	return nil
 }

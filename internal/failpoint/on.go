@@ -89,7 +89,7 @@ func parse(text string) map[Name]int {
 		if counted {
 			var err error
 			if n, err = strconv.Atoi(count); err != nil || n < 1 {
-				panic(fmt.Sprintf("%s: %q: a count is a number from 1 on", EnvVar, word))
+				panic(fmt.Sprintf("%s: %q: the count must be at least 1", EnvVar, word))
 			}
 		}
 		if !slices.Contains(All, Name(name)) {

@@ -34,7 +34,7 @@ func NewClient(ctx context.Context, socket string, addresses []string, with ...f
 
 func authorizePeer(id spiffeid.ID) error {
 	if id.TrustDomain().Name() != TrustDomain || !strings.HasPrefix(id.Path(), "/spike/nexus/") {
-		return errors.New("it is not a peer of this cluster")
+		return errors.New("the server is not a peer of this cluster")
 	}
 	return nil
 }

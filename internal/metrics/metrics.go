@@ -46,7 +46,7 @@ type Server struct {
 func Listen(address string, cfg Config) (*Server, error) {
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
-		return nil, fmt.Errorf("the metrics port cannot listen: %w", err)
+		return nil, fmt.Errorf("failed to listen on the metrics address: %w", err)
 	}
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), collector(cfg.Collect))

@@ -194,8 +194,8 @@ func TestAuditArchive(t *testing.T) {
 		}, audit.FindingAltered, first[1], "cannot be read"},
 		"a missing object":           {lose(first[1]), audit.FindingMissing, first[2], "are missing"},
 		"the first object missing":   {lose(first[0]), audit.FindingMissing, first[1], "records 1 to"},
-		"an object of another peer":  {exchange(first[0], second[0]), audit.FindingAltered, first[0], "not what its place says"},
-		"another object of the peer": {exchange(first[1], first[2]), audit.FindingAltered, first[1], "not what its place says"},
+		"an object of another peer":  {exchange(first[0], second[0]), audit.FindingAltered, first[0], "header does not match its name"},
+		"another object of the peer": {exchange(first[1], first[2]), audit.FindingAltered, first[1], "header does not match its name"},
 		"half an object": {func(t *testing.T, dir string) {
 			change(t, dir, first[0], func(b []byte) []byte { return b[:len(b)/2] })
 		}, audit.FindingAltered, first[0], "cannot be read"},

@@ -88,7 +88,7 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	moveAside(t, c.DataDir(0))
 	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatest = address, true })
 	c.Start(0)
-	advice := awaitLine(t, c, "cannot say who was first", "status")
+	advice := awaitLine(t, c, "does not support conditional PUT", "status")
 	wantMatch(t, followHint(t, c, advice, "snapshot probe", "URL", address), `conditional writes +no\n`)
 }
 

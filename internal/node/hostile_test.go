@@ -96,7 +96,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 					alarm = x.Detail
 				}
 			}
-			if p.Archive.ShippedIndex < p.AppliedIndex || !strings.Contains(alarm, "52 with a name that this cluster did not give") {
+			if p.Archive.ShippedIndex < p.AppliedIndex || !strings.Contains(alarm, "52 with a name that this cluster did not sign") {
 				return fmt.Errorf("shipped %d of %d, alarm %q", p.Archive.ShippedIndex, p.AppliedIndex, alarm)
 			}
 			return nil

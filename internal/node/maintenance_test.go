@@ -506,7 +506,7 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 	if hit, _ := proxy.Hits(); hit != 1 {
 		t.Errorf("%d requests: the drill from before the seal went on until its request was retried", hit)
 	}
-	if refused.OK || !strings.Contains(refused.Reason, "does not allow it") {
+	if refused.OK || !strings.Contains(refused.Reason, "denied the request") {
 		t.Fatalf("%+v", refused)
 	}
 	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})

@@ -50,9 +50,9 @@ func Decode(body []byte, v any, nullable ...string) error {
 	case errors.As(err, &refused): // secret.Values refused a value
 		return refused
 	case strings.HasPrefix(err.Error(), "json: unknown field"):
-		return secret.Invalid("request body", "it has a field that this route does not know")
+		return secret.Invalid("request body", "unknown field for this route")
 	}
-	return secret.Invalid("request body", "it does not have the form that this route expects")
+	return secret.Invalid("request body", "the JSON does not have the structure that this route expects")
 }
 
 // foldName maps all names that encoding/json takes for the same field to one name. These are the
@@ -99,7 +99,7 @@ func checkLimits(body []byte) error {
 			}
 		case '{', '[':
 			if depth == len(elements) {
-				return secret.Invalid("request body", "it is nested too deeply")
+				return secret.Invalid("request body", "the JSON is nested too deeply")
 			}
 			elements[depth] = 1
 			depth++
@@ -113,7 +113,7 @@ func checkLimits(body []byte) error {
 			}
 			elements[depth-1]++
 			if all++; elements[depth-1] > maxElements || all >= maxTotalElements {
-				return secret.Invalid("request body", "it has too many elements: a list or an object has at most 1024, and all together 8192")
+				return secret.Invalid("request body", "too many elements: a list or an object may have at most 1024, and the whole body 8192")
 			}
 		}
 	}
@@ -125,7 +125,7 @@ func checkLimits(body []byte) error {
 // of secrets.
 func checkStructure(body []byte, nullable []string) error {
 	if !secret.IsLosslessJSON(body) {
-		return secret.Invalid("request body", "it is not valid UTF-8")
+		return secret.Invalid("request body", "must be valid UTF-8")
 	}
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.UseNumber()
@@ -144,13 +144,13 @@ func checkStructure(body []byte, nullable []string) error {
 	for {
 		token, err := decoder.Token()
 		if err == io.EOF && len(stack) == 0 {
-			return secret.Invalid("request body", "it is empty")
+			return secret.Invalid("request body", "must not be empty")
 		}
 		if err != nil {
 			return errNotJSON()
 		}
 		if len(stack) == 0 && token != json.Delim('{') {
-			return secret.Invalid("request body", "it is not a JSON object")
+			return secret.Invalid("request body", "must be a JSON object")
 		}
 		if n := len(stack); n > 0 && stack[n-1].isKey {
 			if key, ok := token.(string); ok {
@@ -158,7 +158,7 @@ func checkStructure(body []byte, nullable []string) error {
 					key = foldName(key)
 				}
 				if stack[n-1].keys[key] {
-					return secret.Invalid("request body", "it has a key twice")
+					return secret.Invalid("request body", "duplicate key in a JSON object")
 				}
 				stack[n-1].keys[key], stack[n-1].last = true, key
 				if stack[n-1].isKey = key == valuesField && !stack[n-1].isMap; stack[n-1].isKey {
@@ -180,7 +180,7 @@ func checkStructure(body []byte, nullable []string) error {
 			}
 		case json.Delim('{'), json.Delim('['):
 			if len(stack) == maxDepth {
-				return secret.Invalid("request body", "it is nested too deeply")
+				return secret.Invalid("request body", "the JSON is nested too deeply")
 			}
 			if token == json.Delim('{') {
 				isMap := len(stack) == 1 && stack[0].last == customField
@@ -193,7 +193,7 @@ func checkStructure(body []byte, nullable []string) error {
 			stack = stack[:len(stack)-1]
 			if len(stack) == 0 {
 				if _, err := decoder.Token(); err != io.EOF {
-					return secret.Invalid("request body", "something follows the JSON object")
+					return secret.Invalid("request body", "unexpected data after the JSON object")
 				}
 				return nil
 			}
@@ -205,7 +205,7 @@ func checkStructure(body []byte, nullable []string) error {
 }
 
 func errNull() error {
-	return secret.Invalid("request body", "it has a null; give a value, or leave the field out")
+	return secret.Invalid("request body", "null is not allowed; give a value, or omit the field")
 }
 
-func errNotJSON() error { return secret.Invalid("request body", "it is not valid JSON") }
+func errNotJSON() error { return secret.Invalid("request body", "must be valid JSON") }

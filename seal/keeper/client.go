@@ -69,7 +69,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 		return nil, fmt.Errorf("keeper: the address of Keeper %q is %q; write it as https://host:port", o.Name, o.URL)
 	}
 	if err := spiffeid.ValidatePathSegment(o.Name); err != nil {
-		return nil, fmt.Errorf("keeper: %q cannot be a Keeper's name, which is a segment of its SPIFFE id: %w", o.Name, err)
+		return nil, fmt.Errorf("keeper: invalid Keeper name %q: must be a valid SPIFFE ID path segment: %w", o.Name, err)
 	}
 	if o.Source == nil || len(o.TrustDomains) == 0 {
 		return nil, errors.New("keeper: a client needs an identity and a trust domain")
@@ -77,7 +77,7 @@ func NewClient(o ClientOptions) (*Client, error) {
 	domains := slices.Clone(o.TrustDomains)
 	authorize := func(id spiffeid.ID) error {
 		if !isInTrustDomains(domains, id) || id.Path() != "/spike/keeper/"+o.Name {
-			return fmt.Errorf("it is not the Keeper %q", o.Name)
+			return fmt.Errorf("the server is not the Keeper %q", o.Name)
 		}
 		return nil
 	}
@@ -140,7 +140,7 @@ func (c *Client) Fetch(ctx context.Context, slot seal.ShareRef) ([]byte, error) 
 	}
 	if len(out.Share) != shareSize {
 		locked.Wipe(out.Share)
-		return nil, fmt.Errorf("keeper: %s sent something that is not a share", c.name)
+		return nil, fmt.Errorf("keeper: %s returned an invalid share", c.name)
 	}
 	return out.Share, nil
 }
@@ -164,7 +164,7 @@ func (c *Client) ListShares(ctx context.Context) ([]seal.ShareRef, error) {
 	}
 	held, err := heldSharesFromJSON(out.Slots)
 	if err != nil {
-		return nil, fmt.Errorf("keeper: %s lists an impossible slot", c.name)
+		return nil, fmt.Errorf("keeper: %s returned an invalid list of shares", c.name)
 	}
 	slots := make([]seal.ShareRef, len(held))
 	for i, h := range held {
@@ -222,7 +222,7 @@ func (c *Client) post(ctx context.Context, route string, body []byte, out any) e
 	})
 }
 
-var errClientQueueFull = errors.New("keeper: too many requests of this peer are waiting for the Keeper; ask again in a moment")
+var errClientQueueFull = errors.New("keeper: too many requests of this peer are queued for the Keeper; retry in a moment")
 
 // waitForRateLimit returns when the next request may be sent to route. It returns errClientQueueFull at once if the
 // line is too long for the deadline of ctx.
@@ -283,7 +283,7 @@ func (c *Client) doOnce(ctx context.Context, route string, body []byte, take fun
 	answer, err := readLimited(resp.Body, most)
 	defer locked.Wipe(answer)
 	if err != nil {
-		return fmt.Errorf("keeper: %s: reading the answer: %w", c.name, err)
+		return fmt.Errorf("keeper: %s: failed to read the response: %w", c.name, err)
 	}
 	if resp.StatusCode != http.StatusOK {
 		var e struct {

@@ -98,7 +98,7 @@ func TestClientTakesNoShareFromAFaultyAnswer(t *testing.T) {
 		{expired, identity.ErrExpired.Error(), 0},
 		{broken, "reset", 0},
 		{refusing, "check its trust domains", 0},
-		{answering(string(appendFetchResponse(nil, canary[:31]))), "not a share", 1},
+		{answering(string(appendFetchResponse(nil, canary[:31]))), "invalid share", 1},
 		{answering(strings.Replace(good, "}", `,"share":1}`, 1)), errBadResponse.Error(), 1},
 	} {
 		share, err := c.keeper.client().Fetch(t.Context(), someSlot)

@@ -123,12 +123,12 @@ func Run(ctx context.Context, c Config, stderr io.Writer) error {
 	}
 	o.Logger = log
 	if err := seal.ProtectProcess(); err != nil {
-		log.Warn("shares in memory are less protected than they could be", "error", err)
+		log.Warn("failed to enable all memory protections for the key shares", "error", err)
 	}
 	source, err := identity.Open(ctx, identity.Options{Socket: c.Socket, Timeout: c.SourceTimeout, Logger: log, IsOwnID: c.isOwnID})
 	switch {
 	case err != nil && ctx.Err() != nil:
-		log.Info("stopped as asked, before the Keeper had an identity")
+		log.Info("Keeper stopped on request while waiting for its SVID")
 		return nil
 	case err != nil:
 		return fmt.Errorf("this Keeper must be %s: %w", path.Join(spiffePathPrefix, cmp.Or(c.ID, "<name>")), err)

@@ -110,7 +110,7 @@ func TestProgramReportsInvalidSettings(t *testing.T) {
 		"bad cluster id":     {[]string{"--socket", good, "--cluster-id", "abc"}, "32 hexadecimal digits"},
 		"bad level":          {[]string{"--socket", good, "--log-level", "loud"}, "debug, info"},
 		"bad address":        {[]string{"--socket", good, "--listen", "nowhere"}, "cannot listen"},
-		"bad metrics port":   {[]string{"--socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"}, "metrics port cannot listen"},
+		"bad metrics port":   {[]string{"--socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"}, "listen on the metrics address"},
 		"argument":           {[]string{"--socket", good, "start"}, "unexpected argument"},
 		"unknown flag":       {[]string{"--sockets", good}, "not defined"},
 	} {

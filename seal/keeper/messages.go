@@ -55,7 +55,7 @@ const (
 )
 
 // errBadResponse does not wrap its cause, which could quote a share.
-var errBadResponse = errors.New("keeper: the answer is not what this version expects")
+var errBadResponse = errors.New("keeper: cannot decode the Keeper's response; check that the versions match")
 
 // errBadRequest does not describe the content, which may be a share.
 var errBadRequest = errors.New("keeper: bad request")
@@ -409,7 +409,7 @@ func parseProof(b []byte) (proof [32]byte, err error) {
 func mustJSON(v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
-		panic("keeper: an answer always has a JSON form: " + err.Error())
+		panic("keeper: failed to encode a response: " + err.Error())
 	}
 	return b
 }
@@ -451,7 +451,7 @@ func errorToCode(err error) (status int, code string) {
 	return 400, codeBadRequest
 }
 
-var errOwnSVIDExpired = errors.New("keeper: the Keeper says that the SVID of this connection has ended")
+var errOwnSVIDExpired = errors.New("keeper: the Keeper reports that this connection's SVID has expired")
 
 // errorFromCode returns the error for an HTTP status and a code.
 func errorFromCode(status int, code string) error {
@@ -471,7 +471,7 @@ func errorFromCode(status int, code string) error {
 	case codeSVIDExpired:
 		return errOwnSVIDExpired
 	case codeUnauthorized:
-		return errors.New("keeper: the Keeper does not admit this identity here; check its trust domains, and that this is a Nexus peer")
+		return errors.New("keeper: the Keeper does not authorize this identity for this route; check its trust domains, and that this is a Nexus peer")
 	}
-	return fmt.Errorf("keeper: the Keeper answered %d %.40q", status, code)
+	return fmt.Errorf("keeper: unexpected response from the Keeper: %d %.40q", status, code)
 }

@@ -59,7 +59,7 @@ func (t Trust) authorize(id spiffeid.ID) error {
 	if t.isNexus(id) || t.isBootstrap(id) {
 		return nil
 	}
-	return errors.New("a Keeper talks to Nexus and Bootstrap only")
+	return errors.New("a Keeper accepts only Nexus and Bootstrap identities")
 }
 
 // ServerOptions configures a Server.
@@ -145,7 +145,7 @@ func (s *Server) Serve(ctx context.Context, l net.Listener, source *identity.Sou
 	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
 	defer cancel()
 	if err := h.Shutdown(stop); err != nil {
-		s.log.Warn("closing connections that did not end in time", "error", err)
+		s.log.Warn("graceful shutdown timed out; closing the remaining connections", "error", err)
 		h.Close()
 	}
 	return nil
@@ -187,7 +187,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if route != routeContribute && route != routeShard && !s.opts.Trust.isNexus(id) {
-		s.log.Warn("refused", "peer", id.String(), "route", route)
+		s.log.Warn("request denied: the caller is not a Nexus peer", "peer", id.String(), "route", route)
 		writeError(w, http.StatusForbidden, codeUnauthorized)
 		return
 	}
@@ -225,7 +225,7 @@ func (s *Server) allowShare(id spiffeid.ID, route string) error {
 
 func (s *Server) logThrottled(id spiffeid.ID, route string, first bool) {
 	if first {
-		s.log.Warn("this identity asks too often; its requests are refused until it asks less", "peer", id.String(), "op", operationNames[route])
+		s.log.Warn("rate limit exceeded; rejecting requests from this identity until it slows down", "peer", id.String(), "op", operationNames[route])
 	}
 }
 
@@ -236,7 +236,7 @@ func readLimited(r io.Reader, limit int) ([]byte, error) {
 	n, err := io.ReadFull(r, b)
 	switch {
 	case err == nil:
-		return b, fmt.Errorf("keeper: more than %d bytes", limit)
+		return b, fmt.Errorf("keeper: the body exceeds %d bytes", limit)
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		return b[:n], nil
 	}
@@ -252,7 +252,7 @@ func (s *Server) handleContribute(w http.ResponseWriter, id spiffeid.ID, body []
 	}
 	s.shares.storeContribution(share)
 	locked.Wipe(share)
-	s.log.Info("took a bare contribution, which unsealing does not use", "peer", id.String())
+	s.log.Info("stored a share from SPIKE's contribute route; unsealing does not use it", "peer", id.String())
 	writeResponse(w, http.StatusOK, []byte("{}"))
 }
 
@@ -264,7 +264,7 @@ func (s *Server) handleShard(w http.ResponseWriter, id spiffeid.ID, body []byte)
 		return
 	}
 	if !s.opts.Trust.isNexus(id) {
-		s.log.Warn("refused", "peer", id.String(), "route", routeShard)
+		s.log.Warn("request denied: the caller is not a Nexus peer", "peer", id.String(), "route", routeShard)
 		refuse(http.StatusUnauthorized, codeUnauthorized)
 		return
 	}

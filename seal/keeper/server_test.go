@@ -102,8 +102,8 @@ func TestRequestsAreAnsweredLoggedAndWiped(t *testing.T) {
 		{"a", routeProve, empty, 400, 0, ""},
 		{"a", routeStatus, fetch, 400, 0, ""},
 		{"a", routeContribute, edit(bare, "65]", "-1]"), 400, 1, ""},
-		{"a", routeContribute, edit(bare, "65]", "0]"), 200, 1, "bare contribution"},
-		{"a", routeContribute, bare, 200, 3, "bare contribution"},
+		{"a", routeContribute, edit(bare, "65]", "0]"), 200, 1, "contribute route"},
+		{"a", routeContribute, bare, 200, 3, "contribute route"},
 		{"a", routeShard, fetch, 200, 1, ""},
 		{"a", routeShard, nil, 400, 0, ""},
 		{"c", routeShard, empty, 400, 0, ""},
@@ -188,7 +188,7 @@ func TestThrottlingIsLoggedOnce(t *testing.T) {
 				t.Errorf("%s: %d %s, %v", route, w.Code, w.Body, w.Header())
 			}
 		}
-		if log := k.logged.String(); strings.Count(log, "\n") != 1 || !strings.Contains(log, "asks too often") {
+		if log := k.logged.String(); strings.Count(log, "\n") != 1 || !strings.Contains(log, "rate limit exceeded") {
 			t.Errorf("%s: log %q", route, log)
 		}
 	}

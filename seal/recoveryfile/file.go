@@ -50,7 +50,7 @@ const (
 // Errors of this package, to be tested with errors.Is.
 var (
 	// ErrFormat means that the input is not a complete recovery file.
-	ErrFormat = errors.New("this is not a whole recovery file of SPIKE HA")
+	ErrFormat = errors.New("not a complete SPIKE HA recovery file")
 	// ErrWrongIdentity means that none of the identities, or not this passphrase, opens the file.
 	ErrWrongIdentity = errors.New("the recovery file is not for this identity or passphrase")
 	// ErrCorrupt means that the encrypted part was altered, or that it contradicts the header or
@@ -125,7 +125,7 @@ func Write(h Header, share []byte, to Recipient) ([]byte, error) {
 	h.Fingerprint = seal.ShareFingerprint(h.Set, h.Index, share)
 	h.Created, h.For = h.Created.UTC().Truncate(time.Second), to.label
 	if _, _, err := parseHeader(h.String()); err != nil || len(share) != shareSize {
-		return nil, fmt.Errorf("seal: there is no recovery file for share %d of %d: %w", h.Index, h.Shares, ErrFormat)
+		return nil, fmt.Errorf("seal: cannot write a recovery file for share %d of %d: %w", h.Index, h.Shares, ErrFormat)
 	}
 	var out bytes.Buffer
 	out.WriteString(h.String() + "\n")

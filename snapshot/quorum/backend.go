@@ -49,7 +49,7 @@ type trackedBackend struct {
 // thread.
 const maxStuckCalls = 16
 
-var errTooSlow = fmt.Errorf("%w: it is slower than the others, or does not answer", snapshot.ErrUnavailable)
+var errTooSlow = fmt.Errorf("%w: the backend timed out, or is much slower than the others", snapshot.ErrUnavailable)
 
 // health reports whether the last call failed, and whether other stores should be asked first.
 func (s *trackedBackend) health() (failed, rests bool) {
@@ -170,7 +170,7 @@ func (c *backendCall) finish(err error) error {
 	case c.parent.Err() != nil && err != nil: // says nothing about the store
 		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, c.parent.Err())
 	case c.ctx.Err() != nil && err != nil:
-		err = fmt.Errorf("%w: no answer within %s", snapshot.ErrUnavailable, idleTimeout)
+		err = fmt.Errorf("%w: no response within %s", snapshot.ErrUnavailable, idleTimeout)
 	}
 	c.backend.recordResult(err)
 	if err != nil {

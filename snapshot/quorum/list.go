@@ -78,7 +78,7 @@ func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after
 		defer close(l.returned)
 		for o, err := range s.list(ctx, prefix, after) {
 			if err == nil && o.Name <= after {
-				err = fmt.Errorf("%w: its list is not in order", snapshot.ErrUnavailable)
+				err = fmt.Errorf("%w: the backend's listing is not sorted", snapshot.ErrUnavailable)
 			}
 			after = o.Name
 			select {

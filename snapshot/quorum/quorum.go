@@ -124,7 +124,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.Read
 	}
 	switch {
 	case c.copies < c.quorum:
-		return fmt.Errorf("%d of the %d copies that are needed were stored: %w", c.copies, c.quorum, c.failed)
+		return fmt.Errorf("only %d of the %d required copies were stored: %w", c.copies, c.quorum, c.failed)
 	case c.existed:
 		return snapshot.ErrExists
 	}

@@ -66,9 +66,9 @@ func (b *Bucket) translateError(ctx context.Context, err error) error {
 	case code == "PreconditionFailed", status == http.StatusPreconditionFailed:
 		return snapshot.ErrExists
 	case code == "RequestTimeTooSkewed":
-		return fmt.Errorf("%w: the clocks of the store and of this machine differ by more than it accepts", snapshot.ErrForbidden)
+		return fmt.Errorf("%w: the clock skew between the storage backend and this machine is too large", snapshot.ErrForbidden)
 	case isNotImplemented(err):
-		return fmt.Errorf("%w: the store does not know this request; try conditional=false in the bucket's address", snapshot.ErrForbidden)
+		return fmt.Errorf("%w: the storage backend does not implement this request; try conditional=false in the bucket's address", snapshot.ErrForbidden)
 	case status == http.StatusForbidden, status == http.StatusUnauthorized, strings.Contains(err.Error(), "failed to refresh cached credentials"), strings.Contains(err.Error(), "get credentials"):
 		if code == "" {
 			code = "no credentials"

@@ -185,7 +185,7 @@ func (p *probe) checkRead(ctx context.Context) error {
 	if content, err := io.ReadAll(io.LimitReader(out.Body, 1<<10)); err != nil {
 		return p.bucket.translateError(ctx, err)
 	} else if string(content) != probeContent && p.result.Conditional == Yes {
-		return fmt.Errorf("%w: it gives another content than it was given", snapshot.ErrUnavailable)
+		return fmt.Errorf("%w: the backend returned different content than was stored", snapshot.ErrUnavailable)
 	}
 	return nil
 }
@@ -252,20 +252,20 @@ func (c Capabilities) String() string {
 		}
 		return ""
 	}
-	line("store objects", c.Create, advise(c.Create == Forbidden, "peers need it: deploy/s3/writer.json"))
-	line("list objects", c.List, advise(c.List == Forbidden, "all need it: deploy/s3"))
-	line("read objects", c.Read, advise(c.Read == Forbidden, "right for a peer; restoring needs it: deploy/s3/restorer.json"))
-	line("delete objects", c.Delete, advise(c.Delete == Forbidden, "right for a peer; pruning needs it: deploy/s3/pruner.json"))
-	line("conditional PUT", c.Conditional, advise(c.Conditional == No, "write conditional=false in the bucket's address; peers look first then"))
-	line("lists are fresh", c.ConsistentList, advise(c.ConsistentList == No, "a new shipper may ship again what is there; no harm"))
-	line("versioning", c.Versioning, advise(c.Versioning == No, "switch it on, so that deleted objects can be brought back"))
+	line("store objects", c.Create, advise(c.Create == Forbidden, "peers need this permission: deploy/s3/writer.json"))
+	line("list objects", c.List, advise(c.List == Forbidden, "all roles need this permission: deploy/s3"))
+	line("read objects", c.Read, advise(c.Read == Forbidden, "fine for a peer; restoring needs it: deploy/s3/restorer.json"))
+	line("delete objects", c.Delete, advise(c.Delete == Forbidden, "fine for a peer; pruning needs it: deploy/s3/pruner.json"))
+	line("conditional PUT", c.Conditional, advise(c.Conditional == No, "write conditional=false in the bucket's address; peers then check for the object before they write"))
+	line("lists are fresh", c.ConsistentList, advise(c.ConsistentList == No, "a new leader may upload existing objects again, which is harmless"))
+	line("versioning", c.Versioning, advise(c.Versioning == No, "enable versioning, so that deleted objects can be recovered"))
 	lock := advise(c.Lock == No, "consider a default retention")
 	if c.Lock == Yes {
 		lock = fmt.Sprintf("%s, %d days", c.LockMode, int(c.LockFor.Hours()/24))
 	}
 	line("object lock", c.Lock, lock)
 	if d := c.ClockSkew.Abs(); d > maxClockSkew {
-		fmt.Fprintf(&b, "%-22s %s  set the clock: stores refuse requests at 15 minutes\n", "clocks differ by", d.Round(time.Second))
+		fmt.Fprintf(&b, "%-22s %s  fix the clock: S3 rejects requests at a skew of 15 minutes\n", "clocks differ by", d.Round(time.Second))
 	}
 	for _, name := range c.LeftoverObjects {
 		fmt.Fprintf(&b, "%-22s %s\n", "left behind", name)
@@ -276,7 +276,7 @@ func (c Capabilities) String() string {
 // CheckExclusiveCreate implements snapshot.ExclusiveCreator with a probe.
 func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
 	if b.noConditionalPut {
-		return fmt.Errorf("%w; its address says conditional=false", snapshot.ErrNoConditionalPut)
+		return fmt.Errorf("%w; the bucket's address has conditional=false", snapshot.ErrNoConditionalPut)
 	}
 	c, err := b.Probe(ctx, prefix)
 	switch {
@@ -285,7 +285,7 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 	case err != nil:
 		return err
 	case c.Create == Forbidden:
-		return fmt.Errorf("%w: it may not store objects below %s", snapshot.ErrForbidden, prefix)
+		return fmt.Errorf("%w: the credentials may not create objects below %s", snapshot.ErrForbidden, prefix)
 	}
-	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what it does", snapshot.ErrNoConditionalPut)
+	return fmt.Errorf("%w: 'spikectl snapshot probe --archive URL' shows what the backend supports", snapshot.ErrNoConditionalPut)
 }

@@ -48,7 +48,7 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 		case n > 0:
 			r.failures = 0
 			if r.offset > r.size {
-				return 0, fmt.Errorf("%w: the answer is longer than it said", snapshot.ErrUnavailable)
+				return 0, fmt.Errorf("%w: the response is longer than its Content-Length", snapshot.ErrUnavailable)
 			}
 			return n, nil // the next Read returns the error again
 		case err == nil:
@@ -64,7 +64,7 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 
 // resume requests the rest of the object.
 func (r *resumingReader) resume(because error) error {
-	because = fmt.Errorf("%w: the answer broke off after %d of %d bytes", r.b.translateError(r.ctx, because), r.offset, r.size)
+	because = fmt.Errorf("%w: the response ended after %d of %d bytes", r.b.translateError(r.ctx, because), r.offset, r.size)
 	r.failures++
 	if r.ctx.Err() != nil || r.etag == "" || r.failures >= r.b.retry.attempts {
 		return because
@@ -80,7 +80,7 @@ func (r *resumingReader) resume(because error) error {
 		if err = r.b.translateError(r.ctx, err); errors.Is(err, snapshot.ErrExists) {
 			err = snapshot.ErrNotFound
 		}
-		return fmt.Errorf("%w; and then: %w", because, err)
+		return fmt.Errorf("%w; failed to resume the download: %w", because, err)
 	}
 	if want := fmt.Sprintf("bytes %d-%d/%d", r.offset, r.size-1, r.size); aws.ToString(out.ContentRange) != want {
 		out.Body.Close()

@@ -123,7 +123,7 @@ func open(ctx context.Context, u *url.URL, p retryPolicy) (*Bucket, error) {
 	}
 	cfg, err := config.LoadDefaultConfig(ctx, load...)
 	if err != nil {
-		return nil, fmt.Errorf("snapshot: the S3 configuration: %w", err)
+		return nil, fmt.Errorf("snapshot: failed to load the S3 configuration: %w", err)
 	}
 	client := s3.NewFromConfig(cfg, func(c *s3.Options) {
 		if o.endpoint != "" {
@@ -151,19 +151,19 @@ type options struct {
 
 func parseURL(u *url.URL) (o options, err error) {
 	bad := func(what string) (options, error) {
-		return o, fmt.Errorf("snapshot: the bucket's address: %s; write s3://BUCKET?endpoint=https://host:port", what)
+		return o, fmt.Errorf("snapshot: invalid bucket address: %s; write s3://BUCKET?endpoint=https://host:port", what)
 	}
 	if u.Scheme != "s3" || u.Host == "" || u.User != nil || u.Fragment != "" {
-		return bad("it has no bucket, or more than that (credentials come from the environment)")
+		return bad("must have a bucket name, and no user or fragment (credentials come from the environment)")
 	}
 	o.bucket = u.Host
 	values, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
-		return bad("its options cannot be read")
+		return bad("cannot parse the query options")
 	}
 	for name, list := range values {
 		if len(list) != 1 {
-			return bad("the option " + strconv.Quote(name) + " is there twice")
+			return bad("the option " + strconv.Quote(name) + " is given twice")
 		}
 		value, ok := list[0], true
 		switch name {
@@ -176,7 +176,7 @@ func parseURL(u *url.URL) (o options, err error) {
 		case "credentials":
 			o.credentials, ok = value, value != ""
 			if _, err := os.Stat(value); ok && err != nil {
-				return o, fmt.Errorf("snapshot: the credentials of the bucket: %w", err)
+				return o, fmt.Errorf("snapshot: failed to read the bucket's credentials file: %w", err)
 			}
 		case "profile":
 			o.profile, ok = value, value != ""
@@ -190,14 +190,14 @@ func parseURL(u *url.URL) (o options, err error) {
 		case "ca":
 			pem, err := os.ReadFile(value)
 			if err != nil {
-				return o, fmt.Errorf("snapshot: the authorities of the bucket: %w", err)
+				return o, fmt.Errorf("snapshot: failed to read the bucket's CA file: %w", err)
 			}
 			if o.roots, err = x509.SystemCertPool(); err != nil {
 				o.roots = x509.NewCertPool()
 			}
 			ok = o.roots.AppendCertsFromPEM(pem)
 		default:
-			return bad("there is no option " + strconv.Quote(name))
+			return bad("unknown option " + strconv.Quote(name))
 		}
 		if !ok {
 			return bad(fmt.Sprintf("the option %s cannot be %.100q", name, value))
@@ -218,7 +218,7 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, body io.Re
 		return err
 	}
 	if size > MaxObjectBytes {
-		return fmt.Errorf("snapshot: an object of %d bytes; S3 takes %d in one piece", size, int64(MaxObjectBytes))
+		return fmt.Errorf("snapshot: an object of %d bytes exceeds the S3 limit of %d for a single PUT", size, int64(MaxObjectBytes))
 	}
 	// A shorter body would look like a bad connection, and the SDK would retry it.
 	if n, err := body.Seek(0, io.SeekEnd); err != nil || n != size {

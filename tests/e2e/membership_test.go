@@ -201,7 +201,7 @@ func TestLongMembership(t *testing.T) {
 	m.ctl("cluster", "join", "nexus-4", four)
 	m.ctl("cluster", "join", "nexus-4", four) // a repeated command changes nothing
 	m.awaitMembers("nexus-1", "nexus-2", "nexus-3", "~nexus-4")
-	m.wantRefused("there is such a member already", "cluster", "join", "nexus-4", m.links["nexus-1"])
+	m.wantRefused("a member with this id or address already exists", "cluster", "join", "nexus-4", m.links["nexus-1"])
 	m.until("nexus-4 is promoted", func() error { _, _, err := m.try("cluster", "promote", "nexus-4"); return err })
 	m.ctl("cluster", "transfer", "nexus-4")
 	m.until("nexus-4 leads", func() error {
@@ -252,7 +252,7 @@ func TestLongMembership(t *testing.T) {
 	m.procs["nexus-1"].Kill()
 	m.must(os.RemoveAll(m.data("nexus-1")))
 	m.must(m.procs["nexus-1"].Start())
-	m.wantRefused("there is such a member already", "cluster", "join", "nexus-1", m.links["nexus-1"])
+	m.wantRefused("a member with this id or address already exists", "cluster", "join", "nexus-1", m.links["nexus-1"])
 	m.ctl("cluster", "remove", "nexus-1", "--yes")
 	m.ctl("cluster", "join", "nexus-1", m.links["nexus-1"])
 	m.awaitMembers("~nexus-1", "nexus-2", "nexus-5")

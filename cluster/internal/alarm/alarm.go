@@ -57,7 +57,7 @@ func (a *Set) Raise(kind Kind, detail string) {
 	old, on := a.active[kind]
 	if !on {
 		old.Since = time.Now()
-		a.log.Warn("alarm", "kind", string(kind), "detail", detail)
+		a.log.Warn("alarm raised", "kind", string(kind), "detail", detail)
 	}
 	a.active[kind] = Alarm{kind, detail, old.Since}
 }
@@ -68,7 +68,7 @@ func (a *Set) Clear(kind Kind) {
 	defer a.mu.Unlock()
 	if _, on := a.active[kind]; on {
 		delete(a.active, kind)
-		a.log.Info("the alarm is over", "kind", string(kind))
+		a.log.Info("alarm cleared", "kind", string(kind))
 	}
 }
 

@@ -35,7 +35,7 @@ func asConn(c *Conn, err error) (net.Conn, error) {
 	return c, nil
 }
 
-var errConnExpired = errors.New("connection was due for replacement")
+var errConnExpired = errors.New("the connection reached its maximum age; reconnecting")
 
 // Close closes the connection without a TLS alert, because a peer that does not read could delay
 // the alert.

@@ -124,10 +124,10 @@ func (p *Mux) dialAt(ctx context.Context, id, address, alpn string) (*Conn, erro
 		return fail(fmt.Errorf("%w: %w", ErrWrongPeer, err))
 	}
 	if got != id {
-		return fail(fmt.Errorf("%w: it is %q", ErrWrongPeer, got))
+		return fail(fmt.Errorf("%w: its certificate is for %q", ErrWrongPeer, got))
 	}
 	if state.NegotiatedProtocol != alpn {
-		return fail(fmt.Errorf("it does not speak %s", alpn))
+		return fail(fmt.Errorf("the peer does not support protocol %s", alpn))
 	}
 	return p.trackConn(t, id, false)
 }

@@ -6,7 +6,7 @@ import (
 
 var (
 	// ErrWrongPeer: the other side of a connection is not the expected peer.
-	ErrWrongPeer = errors.New("the other side is not the expected peer")
+	ErrWrongPeer = errors.New("the remote end of the connection is not the expected peer")
 	// ErrForeignData: the data belongs to another peer or another cluster.
 	ErrForeignData = errors.New("the data belongs to another peer or cluster")
 	// ErrNotReady: this peer or the leader cannot serve yet. It forms or stops, or the new leader
@@ -24,7 +24,7 @@ var (
 	ErrTooLarge = errors.New("larger than the limit")
 	// ErrTransferTargetNotReady: the voter that should lead does not answer, or lacks entries of the log. The
 	// leader stays the same.
-	ErrTransferTargetNotReady = errors.New("the voter that is to lead does not answer, or lags; leadership stays where it is")
+	ErrTransferTargetNotReady = errors.New("leadership was not transferred: the target voter is unreachable or lagging")
 	// ErrUnknownPeer: no member has this id.
 	ErrUnknownPeer = errors.New("no such peer in this cluster")
 	// ErrStopped: this peer has been shut down. The proposal was certainly not proposed.

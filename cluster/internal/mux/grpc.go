@@ -147,7 +147,7 @@ func (p *Mux) BulkConn(ctx context.Context, id string) (*grpc.ClientConn, error)
 			c.Connect()
 		}
 		if !c.WaitForStateChange(ctx, s) {
-			return nil, errors.New("cannot connect")
+			return nil, errors.New("failed to connect to the peer")
 		}
 	}
 }

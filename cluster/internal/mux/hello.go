@@ -31,7 +31,7 @@ const (
 	helloMalformed
 )
 
-var errMalformedHello = errors.New("malformed hello")
+var errMalformedHello = errors.New("malformed Raft handshake")
 
 type hello struct {
 	cluster     [16]byte
@@ -89,13 +89,13 @@ func (p *Mux) acceptHello(c *Conn) error {
 	code, why := helloOK, error(nil)
 	switch {
 	case h.from != c.id:
-		code, why = helloWrongSender, fmt.Errorf("%w: it says it is %q", ErrWrongPeer, h.from)
+		code, why = helloWrongSender, fmt.Errorf("%w: its handshake claims the id %q", ErrWrongPeer, h.from)
 	case h.to != p.ID:
-		code, why = helloWrongRecipient, fmt.Errorf("%w: it wants %q", ErrWrongPeer, h.to)
+		code, why = helloWrongRecipient, fmt.Errorf("%w: its handshake is addressed to %q", ErrWrongPeer, h.to)
 	case !ok || !p.directory.IsRaftRunning():
 		code, why = helloNotReady, ErrNotReady
 	case h.cluster != id || h.incarnation != inc:
-		code, why = helloForeignCluster, fmt.Errorf("%w: it is of cluster %x incarnation %d, this peer of %x incarnation %d",
+		code, why = helloForeignCluster, fmt.Errorf("%w: the remote peer belongs to cluster %x incarnation %d, this peer to %x incarnation %d",
 			ErrForeignData, h.cluster, h.incarnation, id, inc)
 	}
 	if _, err := c.Write([]byte{code}); err != nil {
@@ -123,7 +123,7 @@ func (p *Mux) sendHello(c *Conn) error {
 	case helloOK:
 		return nil
 	case helloForeignCluster:
-		return fmt.Errorf("%w: it belongs to another cluster or incarnation", ErrForeignData)
+		return fmt.Errorf("%w: the remote peer belongs to another cluster or incarnation", ErrForeignData)
 	case helloWrongSender, helloWrongRecipient:
 		return ErrWrongPeer
 	case helloNotReady:

@@ -150,7 +150,7 @@ func (p *Mux) identifyPeer(state tls.ConnectionState) (id string, reserved bool,
 	}
 	proto := state.NegotiatedProtocol
 	if proto != alpnRaft && proto != alpnRPC && proto != alpnReadIndex {
-		return "", false, fmt.Errorf("peer %s speaks no protocol of ours", id)
+		return "", false, fmt.Errorf("peer %s negotiated an unsupported protocol", id)
 	}
 	member := p.directory.IsMember(id)
 	if !member && proto == alpnRaft {

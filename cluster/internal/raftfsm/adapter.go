@@ -26,7 +26,7 @@ var ErrStopped = errors.New("the state machine has stopped")
 
 // ErrUnreadableSnapshot: the newest snapshot is intact, but the state machine cannot read it. The
 // other peers may have the same snapshot.
-var ErrUnreadableSnapshot = errors.New("the newest snapshot of this peer is undamaged, but this version cannot read it; keep the data of every peer, and start this one with a version that can")
+var ErrUnreadableSnapshot = errors.New("the newest snapshot of this peer is intact, but this version cannot read it; keep the data of every peer, and start this one with a version that can")
 
 // StateMachine is the state that the cluster replicates. Its methods must not keep or change the
 // byte slices that they get, because the Raft library shares them.
@@ -107,7 +107,7 @@ func (m *Adapter) Apply(l *raft.Log) any {
 	}
 	commands, err := DecodeCommands(l.Data)
 	if err != nil {
-		return m.stop(fmt.Errorf("entry %d: %w; this peer cannot go on without knowing it", l.Index, err))
+		return m.stop(fmt.Errorf("entry %d: %w; this peer cannot skip the entry and must stop", l.Index, err))
 	}
 	failpoint.Hit(failpoint.ClusterApplyBefore)
 	m.applySeq.Add(1)
@@ -116,10 +116,10 @@ func (m *Adapter) Apply(l *raft.Log) any {
 	m.applyLatency.Since(begun)
 	m.applySeq.Add(1)
 	if err == nil && len(results) != len(commands) {
-		err = fmt.Errorf("%d results for %d commands", len(results), len(commands))
+		err = fmt.Errorf("the state machine returned %d results for %d commands", len(results), len(commands))
 	}
 	if err != nil {
-		return m.stop(fmt.Errorf("apply entry %d: %w", l.Index, err))
+		return m.stop(fmt.Errorf("failed to apply log entry %d: %w", l.Index, err))
 	}
 	m.setApplied(l.Index, l.Term)
 	failpoint.Hit(failpoint.ClusterApplyAfter)
@@ -192,7 +192,7 @@ func (m *Adapter) Restore(rc io.ReadCloser) error {
 	failpoint.Hit(failpoint.ClusterRestoreBefore)
 	index, term, err := storage.ReadSnapshotHeader(rc)
 	if err == nil && index < m.applied.Load() { // a reader may have seen later commands
-		err = fmt.Errorf("it is of index %d, and %d is applied", index, m.applied.Load())
+		err = fmt.Errorf("snapshot index %d is older than the applied index %d", index, m.applied.Load())
 	}
 	if err == nil {
 		// The store has checked every byte, so the data is not damaged.
@@ -201,7 +201,7 @@ func (m *Adapter) Restore(rc io.ReadCloser) error {
 		}
 	}
 	if err != nil {
-		err = fmt.Errorf("restore a snapshot: %w", err)
+		err = fmt.Errorf("failed to restore a snapshot: %w", err)
 		m.stop(err)
 		return err
 	}

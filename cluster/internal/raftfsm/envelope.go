@@ -63,13 +63,13 @@ func DecodeCommands(b []byte) ([][]byte, error) {
 			return nil, err
 		}
 		if n > uint64(len(b)) {
-			return nil, fmt.Errorf("%w: command of %d bytes in the last %d", errMalformedEnvelope, n, len(b))
+			return nil, fmt.Errorf("%w: a command of %d bytes does not fit in the remaining %d", errMalformedEnvelope, n, len(b))
 		}
 		commands = append(commands, b[:n:n])
 		b = b[n:]
 	}
 	if len(b) != 0 {
-		return nil, fmt.Errorf("%w: %d bytes too many", errMalformedEnvelope, len(b))
+		return nil, fmt.Errorf("%w: %d trailing bytes", errMalformedEnvelope, len(b))
 	}
 	return commands, nil
 }
@@ -77,7 +77,7 @@ func DecodeCommands(b []byte) ([][]byte, error) {
 func readCanonicalUvarint(b []byte) (uint64, []byte, error) {
 	v, n := binary.Uvarint(b)
 	if n <= 0 || n > 1 && b[n-1] == 0 {
-		return 0, nil, fmt.Errorf("%w: bad number", errMalformedEnvelope)
+		return 0, nil, fmt.Errorf("%w: invalid varint", errMalformedEnvelope)
 	}
 	return v, b[n:], nil
 }

@@ -53,15 +53,15 @@ const (
 func (r Rejection) Error() string {
 	switch r {
 	case NotLeader:
-		return "it does not lead"
+		return "the peer is not the leader"
 	case NotReady:
-		return "it is not ready"
+		return "the peer is not ready"
 	case NoMajority:
-		return "no majority of the voters confirmed its term"
+		return "no majority of the voters confirmed the leader's term"
 	case ForeignCluster:
-		return "it does not know this peer as a member of its cluster"
+		return "the other peer does not know this peer as a member of its cluster"
 	}
-	return fmt.Sprintf("refusal %d", byte(r))
+	return fmt.Sprintf("unknown rejection code %d", byte(r))
 }
 
 // Response is the answer to a question. When Rejection is set, the rest says nothing.

@@ -30,7 +30,7 @@ func (e *CommitConflictError) Error() string {
 		leader = "the leader"
 	}
 	return fmt.Sprintf("%s contradicts what was committed from index %d to %d: the data of one peer was changed, or is an old copy. This peer kept its own data and stopped. "+
-		"Delete nothing on any peer. If other peers stopped with this message too, stop %s and start them again; if they all serve, take this one in again: docs/recovery.md, 'Peers contradict one another'",
+		"Delete nothing on any peer. If other peers stopped with this message too, stop %s and start them again; if they all serve, re-add this one: docs/recovery.md, 'Peers contradict one another'",
 		leader, e.Index, e.Committed, leader)
 }
 
@@ -45,7 +45,7 @@ func (s *Log) RecordCommitted(index uint64) error {
 		return nil
 	}
 	if err := s.Stable.setCommitted(index); err != nil {
-		return fmt.Errorf("record what is committed: %w", err)
+		return fmt.Errorf("failed to persist the commit index: %w", err)
 	}
 	s.committed.Store(index)
 	return nil

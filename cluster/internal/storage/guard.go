@@ -67,7 +67,7 @@ func (s guardedLog) StoreLogs(logs []*raft.Log) error {
 	failpoint.Hit(failpoint.ClusterLogBefore)
 	err := s.LogCache.StoreLogs(logs)
 	if err != nil {
-		s.guard.abort(fmt.Errorf("write the Raft log: %w", err))
+		s.guard.abort(fmt.Errorf("failed to write the Raft log: %w", err))
 	}
 	failpoint.Hit(failpoint.ClusterLogAfter)
 	return err
@@ -80,7 +80,7 @@ func (s guardedLog) DeleteRange(lo, hi uint64) error {
 		return err
 	}
 	if err = s.LogCache.DeleteRange(lo, hi); err != nil {
-		s.guard.abort(fmt.Errorf("truncate the Raft log: %w", err))
+		s.guard.abort(fmt.Errorf("failed to truncate the Raft log: %w", err))
 	}
 	return err
 }
@@ -106,7 +106,7 @@ func (s guardedStable) GetUint64(k []byte) (uint64, error) {
 // again.
 func (s guardedStable) abortOnReadError(err error) {
 	if err != nil && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
-		s.guard.abort(fmt.Errorf("read term or vote: %w", err))
+		s.guard.abort(fmt.Errorf("failed to read the Raft term or vote: %w", err))
 	}
 }
 
@@ -126,7 +126,7 @@ func (s guardedStable) write(store func() error) error {
 		err = store()
 	}
 	if err != nil {
-		s.guard.abort(fmt.Errorf("write term or vote: %w", err))
+		s.guard.abort(fmt.Errorf("failed to write the Raft term or vote: %w", err))
 	}
 	failpoint.Hit(failpoint.ClusterVoteAfter)
 	return err

@@ -37,7 +37,7 @@ func ReadSnapshotHeader(r io.Reader) (index, term uint64, err error) {
 		return 0, 0, err
 	}
 	if err != nil || string(h[:8]) != headerMagic {
-		return 0, 0, fmt.Errorf("%w: not a snapshot of this software", ErrCorruptSnapshot)
+		return 0, 0, fmt.Errorf("%w: not a SPIKE HA snapshot", ErrCorruptSnapshot)
 	}
 	switch f := binary.BigEndian.Uint32(h[8:]); {
 	case f > headerFormat:

@@ -21,7 +21,7 @@ func LockDir(dir string) (*os.File, error) {
 		if errors.Is(err, unix.EWOULDBLOCK) {
 			return nil, fmt.Errorf("%w: %s", ErrDirInUse, dir)
 		}
-		return nil, fmt.Errorf("lock %s: %w", dir, err)
+		return nil, fmt.Errorf("failed to lock %s: %w", dir, err)
 	}
 	return f, nil
 }

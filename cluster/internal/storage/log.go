@@ -143,7 +143,7 @@ func openWithRecover(path string, open func(path string) error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
-			err = &CorruptLogError{File: path, Detail: "its pages do not hang together"}
+			err = &CorruptLogError{File: path, Detail: "the bbolt pages are inconsistent"}
 		}
 	}()
 	switch err := open(path); {
@@ -152,7 +152,7 @@ func openWithRecover(path string, open func(path string) error) (err error) {
 	case errors.Is(err, bbolterrors.ErrInvalid), errors.Is(err, bbolterrors.ErrChecksum), errors.Is(err, bbolterrors.ErrVersionMismatch):
 		return &CorruptLogError{File: path, Detail: err.Error()}
 	default:
-		return fmt.Errorf("open the Raft log %s: %w", path, err)
+		return fmt.Errorf("failed to open the Raft log %s: %w", path, err)
 	}
 }
 
@@ -231,7 +231,7 @@ func (s *Log) GetLog(index uint64, l *raft.Log) error {
 		return s.corruptError(index, "unreadable: "+err.Error())
 	}
 	if stored.Index != index {
-		return s.corruptError(index, fmt.Sprintf("it says it is %d", stored.Index))
+		return s.corruptError(index, fmt.Sprintf("the stored entry has index %d", stored.Index))
 	}
 	if subtle.ConstantTimeCompare(stored.Extensions, entryChecksum(sha256.New(), &stored)) != 1 {
 		if len(stored.Extensions) > 0 && stored.Extensions[0] > checksumFormat {
@@ -297,7 +297,7 @@ func (s *Log) verify(ctx context.Context, snapshotIndex uint64) error {
 		return err
 	}
 	if end := max(last, snapshotIndex); end < s.Committed() {
-		return s.corruptError(end+1, fmt.Sprintf("missing, and %d was committed", s.Committed()))
+		return s.corruptError(end+1, fmt.Sprintf("the entry is missing, although index %d was committed", s.Committed()))
 	}
 	if last == 0 {
 		return nil

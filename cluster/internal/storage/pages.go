@@ -92,13 +92,13 @@ func readMeta(file []byte) (*pageChecker, uint64, error) {
 	}
 	second := metaPageAt(file, size)
 	if first == nil && second == nil {
-		return nil, 0, errors.New("neither of its two heads is valid")
+		return nil, 0, errors.New("neither of the two bbolt meta pages is valid")
 	}
 	if first == nil || second == nil {
-		return nil, 0, errors.New("one of its two heads is damaged: what was written last may be missing")
+		return nil, 0, errors.New("one of the two bbolt meta pages is damaged: the last write may be missing")
 	}
 	if size < 512 || size > 1<<16 {
-		return nil, 0, fmt.Errorf("its page size is %d", size)
+		return nil, 0, fmt.Errorf("invalid bbolt page size %d", size)
 	}
 	newer := first
 	if le.Uint64(second[48:]) > le.Uint64(first[48:]) {
@@ -123,7 +123,7 @@ func metaPageAt(file []byte, at uint64) []byte {
 
 func (p *pageChecker) checkBucket(root uint64, nesting int) error {
 	if nesting > maxNesting {
-		return errors.New("its buckets are nested too deeply")
+		return errors.New("the bbolt buckets are nested too deeply")
 	}
 	return p.checkTree(root, nil, nil, nesting, 0)
 }
@@ -131,7 +131,7 @@ func (p *pageChecker) checkBucket(root uint64, nesting int) error {
 // checkTree checks the page id and all pages below it. All keys must be in [low, high).
 func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int) error {
 	if depth > maxTreeDepth {
-		return errors.New("its pages form a loop")
+		return errors.New("the bbolt pages form a loop")
 	}
 	page, err := p.readPage(id)
 	if err != nil {
@@ -151,7 +151,7 @@ func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int)
 	if leaf && nesting == 0 && depth == 0 && count > 0 && !slices.EqualFunc(keys, boltBuckets, func(k []byte, name string) bool { return string(k) == name }) {
 		// Without this error, the library would create new buckets, and begin again with an empty
 		// log.
-		return errors.New("it has other buckets than those of a log")
+		return errors.New("the file has bbolt buckets that do not belong to a Raft log")
 	}
 	for i := range count {
 		switch {
@@ -163,7 +163,7 @@ func (p *pageChecker) checkTree(id uint64, low, high []byte, nesting, depth int)
 			err = p.checkTree(le.Uint64(values[i]), keys[i], next, nesting, depth+1)
 		case le.Uint32(page[pageHeaderSize+i*elementSize:])&bucketFlag != 0:
 			if len(values[i]) < 16 {
-				return fmt.Errorf("page %d: a bucket is cut short", id)
+				return fmt.Errorf("page %d: a bucket is truncated", id)
 			}
 			if root := le.Uint64(values[i]); root != 0 {
 				err = p.checkBucket(root, nesting+1)
@@ -189,11 +189,11 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	flags := le.Uint16(page[8:])
 	switch {
 	case le.Uint64(page) != id || flags != leafPage && flags != branchPage:
-		return nil, fmt.Errorf("page %d is not what it should be", id)
+		return nil, fmt.Errorf("page %d has an invalid header", id)
 	case id+overflow >= p.pageCount || (id+overflow+1)*p.pageSize > uint64(len(p.file)):
 		return nil, fmt.Errorf("page %d is out of bounds", id)
 	case flags == branchPage && le.Uint16(page[10:]) == 0:
-		return nil, fmt.Errorf("page %d leads nowhere", id)
+		return nil, fmt.Errorf("branch page %d has no children", id)
 	case le.Uint16(page[10:]) == 0 && !isAllZero(page[pageHeaderSize:(overflow+1)*p.pageSize]):
 		return nil, fmt.Errorf("page %d has lost its elements", id)
 	}
@@ -218,7 +218,7 @@ func parseElements(page []byte, count int, leaf bool) (keys, values [][]byte, er
 			return nil, nil, err
 		}
 		if at != next {
-			return nil, nil, errors.New("there is a gap between its elements")
+			return nil, nil, errors.New("the page has a gap between its elements")
 		}
 		if next += uint64(len(keys[i])); leaf {
 			next += uint64(len(values[i]))
@@ -233,7 +233,7 @@ func isAllZero(b []byte) bool { return !slices.ContainsFunc(b, func(c byte) bool
 func parseElement(page []byte, i int, leaf bool) (key, value []byte, start uint64, err error) {
 	at := uint64(pageHeaderSize + i*elementSize)
 	if at+elementSize > uint64(len(page)) {
-		return nil, nil, 0, errors.New("it has more elements than fit")
+		return nil, nil, 0, errors.New("the page's element count exceeds its size")
 	}
 	e := page[at:]
 	position, keySize, valueSize := uint64(le.Uint32(e)), uint64(le.Uint32(e[4:])), uint64(0)
@@ -241,7 +241,7 @@ func parseElement(page []byte, i int, leaf bool) (key, value []byte, start uint6
 		position, keySize, valueSize = uint64(le.Uint32(e[4:])), uint64(le.Uint32(e[8:])), uint64(le.Uint32(e[12:]))
 	}
 	if at+position+keySize+valueSize > uint64(len(page)) {
-		return nil, nil, 0, errors.New("an element reaches beyond it")
+		return nil, nil, 0, errors.New("an element extends beyond the page")
 	}
 	if keySize == 0 {
 		return nil, nil, 0, errors.New("an element has no key")
@@ -257,7 +257,7 @@ func parseElement(page []byte, i int, leaf bool) (key, value []byte, start uint6
 // must have no further bytes. The bucket of term and vote is always inline.
 func checkInlineBucket(name, page []byte) error {
 	if len(page) < pageHeaderSize || le.Uint16(page[8:]) != leafPage {
-		return errors.New("an inline bucket is not what it should be")
+		return errors.New("an inline bbolt bucket has an invalid header")
 	}
 	count := int(le.Uint16(page[10:]))
 	keys, values, err := parseElements(page, count, true)
@@ -269,11 +269,11 @@ func checkInlineBucket(name, page []byte) error {
 		size += len(key) + len(values[i])
 		if string(name) == boltBuckets[0] && !slices.ContainsFunc(stableKeys, func(known []byte) bool { return bytes.Equal(known, key) }) {
 			// Without this error, the missing record would be taken for a new peer's.
-			return errors.New("it has other names than those of term and vote")
+			return errors.New("the bbolt bucket for term and vote has unknown keys")
 		}
 	}
 	if size != len(page) {
-		return fmt.Errorf("an inline bucket has %d bytes, and its elements %d", len(page), size)
+		return fmt.Errorf("an inline bbolt bucket has %d bytes, but its elements need %d", len(page), size)
 	}
 	return nil
 }

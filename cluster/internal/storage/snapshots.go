@@ -46,7 +46,7 @@ const (
 func openSnapshots(dir string, logger hclog.Logger) (*Snapshots, error) {
 	files, err := raft.NewFileSnapshotStoreWithLogger(dir, retainedSnapshots, logger)
 	if err != nil {
-		return nil, fmt.Errorf("open the snapshots: %w", err)
+		return nil, fmt.Errorf("failed to open the snapshot store: %w", err)
 	}
 	return &Snapshots{files, filepath.Join(dir, "snapshots")}, nil
 }
@@ -61,7 +61,7 @@ func (s *Snapshots) Create(version raft.SnapshotVersion, index, term uint64, con
 	if err := durable.Replace(filepath.Join(dir, checksumFile), snapshotChecksum(&raft.SnapshotMeta{
 		Version: version, ID: sink.ID(), Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
 	})); err != nil {
-		return nil, errors.Join(fmt.Errorf("create a snapshot: %w", err), sink.Cancel())
+		return nil, errors.Join(fmt.Errorf("failed to create a snapshot: %w", err), sink.Cancel())
 	}
 	return sink, nil
 }
@@ -101,7 +101,7 @@ func (s *Snapshots) newestName() (name string, err error) {
 		}
 		var at [3]uint64
 		if _, err := fmt.Sscanf(e.Name(), "%d-%d-%d", &at[0], &at[1], &at[2]); err != nil || fmt.Sprintf("%d-%d-%d", at[0], at[1], at[2]) != e.Name() {
-			return "", s.corruptError(e.Name(), errors.New("no snapshot has such a name"))
+			return "", s.corruptError(e.Name(), errors.New("invalid snapshot directory name"))
 		}
 		if name == "" || slices.Compare(at[:], newest[:]) > 0 {
 			name, newest = e.Name(), at
@@ -115,7 +115,7 @@ func (s *Snapshots) newestName() (name string, err error) {
 // to discard data.
 func (s *Snapshots) corruptError(name string, err error) error {
 	if IsUnreadable(err) {
-		return fmt.Errorf("read snapshot %s: %w", name, err)
+		return fmt.Errorf("failed to read snapshot %s: %w", name, err)
 	}
 	return fmt.Errorf("%w: %s: %w", ErrCorruptSnapshot, filepath.Join(s.dir, name), err)
 }
@@ -134,10 +134,10 @@ func (s *Snapshots) readMeta(name string) (*raft.SnapshotMeta, error) {
 	}
 	meta := new(raft.SnapshotMeta) // also has the checksum of the state, which Open checks
 	if err := json.Unmarshal(raw, meta); err != nil {
-		return nil, s.corruptError(name, fmt.Errorf("its description: %w", err))
+		return nil, s.corruptError(name, fmt.Errorf("invalid snapshot metadata: %w", err))
 	}
 	if meta.Version < raft.SnapshotVersionMin || meta.Version > raft.SnapshotVersionMax {
-		return nil, s.corruptError(name, fmt.Errorf("its description is of version %d", meta.Version))
+		return nil, s.corruptError(name, fmt.Errorf("unsupported snapshot metadata version %d", meta.Version))
 	}
 	return meta, s.verifyMeta(name, meta)
 }
@@ -175,9 +175,9 @@ func (s *Snapshots) verifyMeta(name string, meta *raft.SnapshotMeta) error {
 	case err != nil:
 		return s.corruptError(name, err)
 	case meta.ID != name:
-		return s.corruptError(name, fmt.Errorf("it calls itself %q", meta.ID))
+		return s.corruptError(name, fmt.Errorf("the snapshot metadata has another id, %q", meta.ID))
 	case state.Size() != meta.Size:
-		return s.corruptError(name, fmt.Errorf("it has %d bytes of state instead of %d", state.Size(), meta.Size))
+		return s.corruptError(name, fmt.Errorf("the snapshot has %d bytes of state instead of %d", state.Size(), meta.Size))
 	}
 	sum, err := os.ReadFile(filepath.Join(dir, checksumFile))
 	switch want := snapshotChecksum(meta); {
@@ -186,7 +186,7 @@ func (s *Snapshots) verifyMeta(name string, meta *raft.SnapshotMeta) error {
 	case len(sum) > 0 && sum[0] > checksumFormat:
 		return fmt.Errorf("%s: %w (checksum of format %d)", dir, ErrNewerFormat, sum[0])
 	case !bytes.Equal(sum, want):
-		return s.corruptError(name, errors.New("its description does not match its checksum"))
+		return s.corruptError(name, errors.New("the snapshot metadata does not match its checksum"))
 	}
 	return nil
 }

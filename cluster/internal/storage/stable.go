@@ -175,5 +175,5 @@ func (s *Stable) SetUint64(key []byte, u uint64) error {
 // errUnknownKey returns the error for a key or an order of calls that this version does not know. A
 // newer version of the library may cause it.
 func errUnknownKey(key []byte) error {
-	return fmt.Errorf("the Raft library keeps %q in a way that this version does not know", key)
+	return fmt.Errorf("the Raft library used the stable store key %q in an unsupported way", key)
 }

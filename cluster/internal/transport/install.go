@@ -28,7 +28,7 @@ const (
 
 var (
 	errSuperseded        = errors.New("the leader has sent a newer snapshot meanwhile")
-	errSnapshotTruncated = errors.New("the stream of the snapshot ended early")
+	errSnapshotTruncated = errors.New("the snapshot stream ended early")
 )
 
 // snapshotInstaller receives snapshots for Raft. The library would read them from the network in its main
@@ -117,7 +117,7 @@ func (s *snapshotInstaller) handleRequest(rpc raft.RPC, req *raft.InstallSnapsho
 			s.recordAttempt(resp.Error)
 		}
 		if resp.Error != nil {
-			s.Log.Warn("a snapshot was not installed", "from", string(req.ID), "index", req.LastLogIndex, "bytes", req.Size, "reason", resp.Error)
+			s.Log.Warn("failed to install a snapshot from the leader", "from", string(req.ID), "index", req.LastLogIndex, "bytes", req.Size, "reason", resp.Error)
 		}
 		rpc.Respond(resp.Response, resp.Error)
 	}()
@@ -214,7 +214,7 @@ func checkDiskSpace(dir string, need int64) error {
 		return err
 	}
 	if free := fs.Bavail * uint64(fs.Bsize); free < uint64(need) {
-		return fmt.Errorf("no room for a snapshot: %s has %d bytes free, %d are needed", dir, free, need)
+		return fmt.Errorf("not enough disk space for a snapshot: %s has %d bytes free, %d are needed", dir, free, need)
 	}
 	return nil
 }
@@ -306,8 +306,8 @@ func (s *snapshotInstaller) recordAttempt(err error) {
 	if err != nil {
 		why = "the last one failed: " + err.Error()
 	}
-	s.Alarms.Raise(alarm.SnapshotLoop, fmt.Sprintf("%d snapshots in a row, and this peer never got to follow the leader's log (%s): "+
-		"look at this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log", s.consecutive, why))
+	s.Alarms.Raise(alarm.SnapshotLoop, fmt.Sprintf("this peer received %d snapshots in a row without catching up with the leader's log (%s): "+
+		"check this peer's disk and network; a larger snapshot threshold on all peers keeps more of the log", s.consecutive, why))
 }
 
 func (i *snapshotInstall) finish(resp raft.RPCResponse) {

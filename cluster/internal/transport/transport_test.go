@@ -165,7 +165,7 @@ func TestInstallsThatAreNotForRaft(t *testing.T) {
 	}
 	select {
 	case r := <-l.send(bytes.NewReader(nil), 100, 1<<59):
-		if r.Error == nil || !strings.Contains(r.Error.Error(), "no room") {
+		if r.Error == nil || !strings.Contains(r.Error.Error(), "not enough disk space") {
 			t.Errorf("more than the disk has room for: %+v", r)
 		}
 	case <-l.got:

@@ -11,7 +11,7 @@ import (
 func New(w io.Writer, level string) (*slog.Logger, error) {
 	var least slog.Level
 	if err := least.UnmarshalText([]byte(level)); err != nil {
-		return nil, errors.New("it is none of debug, info, warn and error")
+		return nil, errors.New("must be debug, info, warn or error")
 	}
 	return slog.New(slog.NewJSONHandler(w, &slog.HandlerOptions{Level: least, ReplaceAttr: durationsAsText})), nil
 }

@@ -20,7 +20,7 @@ func TestLoggerWritesJSONAtLevel(t *testing.T) {
 	if s := out.String(); strings.Count(s, "\n") != 1 || !strings.Contains(s, `"msg":"x","for":"5s","of":3`) {
 		t.Error(s)
 	}
-	if _, err := logs.New(&out, "loud"); err == nil || !strings.Contains(err.Error(), "none of debug, info") {
+	if _, err := logs.New(&out, "loud"); err == nil || !strings.Contains(err.Error(), "must be debug, info") {
 		t.Error(err)
 	}
 }

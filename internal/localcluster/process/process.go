@@ -20,7 +20,7 @@ import (
 const StopTimeout = 18 * time.Second
 
 // ErrNotRunning is wrapped by the error of a call that needs a running process.
-var ErrNotRunning = errors.New("does not run")
+var ErrNotRunning = errors.New("is not running")
 
 // State is the state of a process.
 type State string
@@ -116,7 +116,7 @@ func (c *Child) Start() error {
 // launch starts the program. The caller holds mu.
 func (c *Child) launch() (*exec.Cmd, error) {
 	if c.cmd != nil {
-		return nil, fmt.Errorf("%s runs already (pid %d)", c.Name, c.cmd.Process.Pid)
+		return nil, fmt.Errorf("%s is already running (pid %d)", c.Name, c.cmd.Process.Pid)
 	}
 	log, err := os.OpenFile(c.LogFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -128,7 +128,7 @@ func (c *Child) launch() (*exec.Cmd, error) {
 	cmd.Env = append(CleanEnvironment(), c.Env...)
 	cmd.SysProcAttr = sysProcAttr()
 	if err := c.Spawner.Do(cmd.Start); err != nil {
-		return nil, fmt.Errorf("%s cannot be started: %w", c.Name, err)
+		return nil, fmt.Errorf("failed to start %s: %w", c.Name, err)
 	}
 	c.cmd, c.startTime, c.exited = cmd, StartTime(cmd.Process.Pid), make(chan struct{})
 	c.stateAfterExit, c.state, c.detail = Died, Running, ""
@@ -217,7 +217,7 @@ func (c *Child) awaitKill(ended <-chan struct{}) error {
 	case <-ended:
 		return nil
 	case <-time.After(StopTimeout):
-		return fmt.Errorf("%s cannot be killed", c.Name)
+		return fmt.Errorf("%s did not exit after SIGKILL", c.Name)
 	}
 }
 
