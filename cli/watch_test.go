@@ -86,7 +86,7 @@ func TestWatch(t *testing.T) {
 	}{
 		{ExitWatchExpired, "start over", []string{"w/", "--after", "1"}},
 		{ExitWatchExpired, "start over", []string{"w/", "--after", "0"}},
-		{ExitRemote, "take one from its own answers", []string{"w/", "--after", "1000000"}},
+		{ExitRemote, "use an index from one of its responses", []string{"w/", "--after", "1000000"}},
 		{ExitLocal, "too many arguments", []string{"a", "b"}},
 	} {
 		if status, said := run(context.Background(), io.Discard, append([]string{"secret", "watch"}, x.args...)...); status != x.status || !strings.Contains(said, x.said) || strings.Contains(said, "watching") {

@@ -81,7 +81,7 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook_url: "https://github.com/spike-ha/spike-ha/blob/main/docs/monitoring.md#spikekeepersfew"
-          summary: "{{ $labels.job }} has {{ $value }} good Keepers: with one less, a peer that restarts stays sealed"
+          summary: "{{ $labels.job }} has {{ $value }} good Keepers: if one more fails, a peer that restarts stays sealed"
           description: "Bring the others back; spikectl keeper verify says what is wrong with each. Where every share is needed this never ends: rekey to more shares than the threshold."
       - alert: SpikeKeepersTooFew
         expr: min by (job) (spike_keepers_good) < max by (job) (spike_keepers_threshold)
@@ -97,7 +97,7 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook_url: "https://github.com/spike-ha/spike-ha/blob/main/docs/monitoring.md#spikerecoverysharesmissing"
-          summary: "There are no recovery shares of {{ $labels.job }}: when its Keepers restart while no peer has its keys, all secrets are lost"
+          summary: "There are no recovery shares of {{ $labels.job }}: if its Keepers restart while no peer is unsealed, all secrets are lost"
           description: "Write them: spikectl operator recover. It takes an unsealed cluster; until then restart no Keeper."
       - alert: SpikeAuditFailing
         expr: spike_audit_failed == 1 or increase(spike_audit_failures_total[5m]) > 0

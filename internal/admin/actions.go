@@ -84,7 +84,7 @@ func memberActionSpec(change string) actionSpec[types.MemberRequest] {
 	return actionSpec[types.MemberRequest]{op: "cluster.members." + change, roles: superuserRoles, describe: func(q types.MemberRequest) (string, error) {
 		detail, invalid := describeMember(q)
 		if q.ID == "" {
-			invalid = secret.Invalid("id", "name the peer")
+			invalid = secret.Invalid("id", "a peer id is required")
 		}
 		return detail, invalid
 	}}
@@ -124,7 +124,7 @@ func describeRecover(q types.RecoverRequest) (string, error) {
 		detail += ", one holder allowed"
 	}
 	if len(q.Recipients) == 0 || len(q.Recipients) > maxRecipients {
-		return detail, secret.Invalid("recipients", "name one for each share, or fewer that get several")
+		return detail, secret.Invalid("recipients", "specify one recipient per share, or fewer recipients that each get several shares")
 	}
 	return detail, nil
 }
@@ -132,7 +132,7 @@ func describeRecover(q types.RecoverRequest) (string, error) {
 func describeRecoveryWritten(q types.RecoveryWrittenRequest) (string, error) {
 	set, err := types.ParseID(q.ShareSet)
 	if err != nil {
-		return "", secret.Invalid("shareSet", "give the id that the recovery files name")
+		return "", secret.Invalid("shareSet", "must be the share set id from the recovery files")
 	}
 	return fmt.Sprintf("share set %x", set), nil
 }
@@ -140,14 +140,14 @@ func describeRecoveryWritten(q types.RecoveryWrittenRequest) (string, error) {
 func describeShare(q types.SubmitShareRequest) (string, error) {
 	isID := func(b []byte) bool { return len(b) == 0 || len(b) == 16 }
 	if len(q.Share) != 32 || !isID(q.Cluster) || !isID(q.Set) {
-		return "", &secret.Error{Code: secret.CodeInvalid, Subject: "share", Reason: "share_wrong", Message: "a share has 32 bytes, and the ids of its cluster and set have 16"}
+		return "", &secret.Error{Code: secret.CodeInvalid, Subject: "share", Reason: "share_wrong", Message: "a share must be 32 bytes long, and its cluster id and share set id 16 bytes each"}
 	}
 	return "", nil
 }
 
 func describeSeal(q types.SealRequest) (string, error) {
 	if len(q.Peer) > maxMemberIDBytes {
-		return appendForced("", q.Force), secret.Invalid("peer", "longer than a peer's id can be")
+		return appendForced("", q.Force), secret.Invalid("peer", "the peer id is too long")
 	}
 	detail := ""
 	if q.Peer != "" {
@@ -170,7 +170,7 @@ func appendForced(detail string, force bool) string {
 func describeRotate(q types.RotateRequest) (string, error) {
 	tooLong := func(p string) bool { return len(p) > maxPurposeBytes }
 	if len(q.Purposes) > maxPurposes || slices.ContainsFunc(q.Purposes, tooLong) {
-		return "", secret.Invalid("purposes", "there are no such purposes")
+		return "", secret.Invalid("purposes", "unknown key purposes")
 	}
 	return strings.Join(q.Purposes, " "), nil
 }
@@ -178,7 +178,7 @@ func describeRotate(q types.RotateRequest) (string, error) {
 func describePrune(q types.PruneKeysRequest) (string, error) {
 	detail := "archived before " + q.Before.UTC().Format(time.RFC3339)
 	if q.Before.After(time.Now()) {
-		return detail, secret.Invalid("before", "it lies in the future")
+		return detail, secret.Invalid("before", "the time must not be in the future")
 	}
 	return detail, nil
 }
@@ -196,9 +196,9 @@ func describeRekey(q types.RekeyRequest) (string, error) {
 	case err != nil:
 		return detail, err
 	case len(q.Keepers) > maxKeepers:
-		return detail, secret.Invalid("keepers", fmt.Sprintf("more than %d", maxKeepers))
+		return detail, secret.Invalid("keepers", fmt.Sprintf("at most %d Keepers are allowed", maxKeepers))
 	case slices.ContainsFunc(q.Keepers, wrong):
-		return detail, secret.Invalid("keepers", "a name is empty or longer than a Keeper's can be")
+		return detail, secret.Invalid("keepers", "a Keeper name is empty or too long")
 	}
 	if names := strings.Join(q.Keepers, " "); names != "" && len(names) <= maxAuditedNamesBytes {
 		detail += ", Keepers " + names
@@ -210,17 +210,17 @@ func describeSearch(q types.AuditSearchRequest) (string, error) {
 	detail := "since " + q.Since.UTC().Format(time.RFC3339)
 	switch {
 	case len(q.Identity) > maxSPIFFEIDBytes:
-		return detail, secret.Invalid("identity", "longer than a SPIFFE id can be")
+		return detail, secret.Invalid("identity", "the SPIFFE id is too long")
 	case q.Identity == "" && q.Path == "":
-		return detail, secret.Invalid("path", "name a path, an identity, or both")
+		return detail, secret.Invalid("path", "specify a path, an identity, or both")
 	case q.Identity != "":
 		if _, err := spiffeid.FromString(q.Identity); err != nil { // it would match no record
-			return detail, secret.Invalid("identity", "give one whole SPIFFE id, such as spiffe://example.org/web")
+			return detail, secret.Invalid("identity", "must be a complete SPIFFE id, such as spiffe://example.org/web")
 		}
 		detail = "identity " + q.Identity + ", " + detail
 	}
 	if !q.Until.IsZero() && q.Until.Before(q.Since) {
-		return detail, secret.Invalid("until", "it is earlier than since")
+		return detail, secret.Invalid("until", "the end time must not be before the start time (since)")
 	}
 	_, invalid := secret.ParsePrefix(q.Path)
 	return detail, invalid
@@ -240,16 +240,16 @@ func describeAddMember(q types.AddMemberRequest) (string, error) {
 	detail, invalid := describeMember(types.MemberRequest{ID: q.ID})
 	switch {
 	case q.ID == "":
-		invalid = secret.Invalid("id", "name the peer")
+		invalid = secret.Invalid("id", "a peer id is required")
 	case q.Address == "" && invalid == nil:
-		invalid = secret.Invalid("address", "give the host:port of the peer link")
+		invalid = secret.Invalid("address", "the HOST:PORT of the peer's --peer-listen address is required")
 	}
 	return detail, invalid
 }
 
 func describeMember(q types.MemberRequest) (string, error) {
 	if len(q.ID) > maxMemberIDBytes {
-		return appendForced("", q.Force), secret.Invalid("id", "longer than a peer's id can be")
+		return appendForced("", q.Force), secret.Invalid("id", "the peer id is too long")
 	}
 	detail := ""
 	if q.ID != "" {

@@ -163,7 +163,7 @@ func (a *Service) RestoreArchive(ctx context.Context, r store.Request, q types.R
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() error {
 		if len(q.Confirm) > maxPlanCodeBytes {
-			return secret.Invalid("confirm", "this is no code of a plan")
+			return secret.Invalid("confirm", "not a valid restore plan code")
 		}
 		plan, err = restore(ctx, q, progress)
 		if err == nil {

@@ -40,11 +40,11 @@ func ListClosedFiles(dir string) ([]string, error) {
 // name and its last line.
 func RecordRange(path string) (first, last uint64, err error) {
 	unknown := func(why any) (uint64, uint64, error) {
-		return 0, 0, fmt.Errorf("%s: it cannot be told which records are in this file: %v; 'spikectl audit verify DIRECTORY' says more", filepath.Base(path), why)
+		return 0, 0, fmt.Errorf("%s: cannot determine which records this audit file contains: %v; run 'spikectl audit verify DIRECTORY' for details", filepath.Base(path), why)
 	}
 	number := strings.TrimSuffix(strings.TrimPrefix(filepath.Base(path), filePrefix), fileSuffix)
 	if first, err = strconv.ParseUint(number, 10, 64); err != nil {
-		return unknown("its name was changed")
+		return unknown("the file was renamed")
 	}
 	tail, err := readTail(path, maxLineBytes+1)
 	if err != nil {
@@ -54,19 +54,19 @@ func RecordRange(path string) (first, last uint64, err error) {
 	tail = bytes.TrimSuffix(tail, []byte("\n"))
 	var r Record
 	if err := json.Unmarshal(tail[bytes.LastIndexByte(tail, '\n')+1:], &r); err != nil || !whole {
-		return unknown("its last line is no record")
+		return unknown("the last line is not an audit record")
 	}
 	if r.Seq < first {
-		return unknown("its last record does not fit its name")
+		return unknown("the last record does not match the file name")
 	}
 	return first, r.Seq, nil
 }
 
 var (
 	// ErrAltered means that the data differs from what was written.
-	ErrAltered = errors.New("it was altered, or exchanged")
+	ErrAltered = errors.New("the audit data was altered or replaced")
 	// ErrMissing means that the data is not there.
-	ErrMissing = errors.New("it is not there")
+	ErrMissing = errors.New("the audit data is missing")
 )
 
 // ArchivedFile is a copy of a closed file of a peer's log.
@@ -147,13 +147,13 @@ func (a *ArchiveResult) verifyFile(c *chainVerifier, peer string, p ArchivedFile
 		return err
 	}
 	if s.records > 0 && len(s.findings) == 0 && (s.first.Seq != p.First || s.last.Count != p.Last) || s.isTorn {
-		bad(FindingAltered, fmt.Sprintf("it has records %d to %d, whole, and not those of its name: it was altered before it was archived", s.first.Seq, s.last.Count))
+		bad(FindingAltered, fmt.Sprintf("the file has complete records %d to %d, which does not match its name: it was altered before it was archived", s.first.Seq, s.last.Count))
 	}
 	if s.records > 0 && s.peer != peer {
-		bad(FindingForeign, fmt.Sprintf("its records are of the peer %q", s.peer))
+		bad(FindingForeign, fmt.Sprintf("the file's records belong to peer %q", s.peer))
 	}
 	if s.anchor == anchorMismatch {
-		bad(FindingAltered, fmt.Sprintf("record %d is not the one that the cluster saw: the log was exchanged or rewritten", anchor.Count))
+		bad(FindingAltered, fmt.Sprintf("record %d is not the one that the cluster saw: the audit log was replaced or rewritten", anchor.Count))
 	}
 	c.addFile(p.Name, s)
 	a.fileEnds[s.last], a.latestFileEnds[s.last] = p.Name, p.Name
@@ -184,9 +184,9 @@ func (a *ArchiveResult) VerifyLocal(dir string, anchor *Anchor, current bool) (R
 	}
 	switch {
 	case lost.Count > v.report.Count:
-		bad(FindingMissing, fmt.Sprintf("the log ends at record %d, and the archive has its records to %d: its tail was cut", v.report.Count, reaches))
+		bad(FindingMissing, fmt.Sprintf("the audit log ends at record %d, but the archive has records up to %d: the log was truncated", v.report.Count, reaches))
 	case lost.Count > 0:
-		bad(FindingAltered, fmt.Sprintf("the records to %d are not those that the archive has in %s: the log was cut, exchanged or rewritten", lost.Count, a.latestFileEnds[lost]))
+		bad(FindingAltered, fmt.Sprintf("the records up to %d differ from the archived copy %s: the audit log was truncated, replaced or rewritten", lost.Count, a.latestFileEnds[lost]))
 	}
 	return v.report, nil
 }

@@ -241,16 +241,16 @@ func TestArchivedFilesFormOneChain(t *testing.T) {
 		second     audit.ArchivedFile
 		want, says string
 	}{
-		"the same number":       {one, next(1, 1, head), "altered ", "has records to 1"},
+		"the same number":       {one, next(1, 1, head), "altered ", "has records up to 1"},
 		"one number skipped":    {one, next(1, 3, head), "missing ", "records 2 to 2"},
-		"edited":                {one, next(1, 2, "ab"), "altered ", "cut, edited or exchanged"},
+		"edited":                {one, next(1, 2, "ab"), "altered ", "truncated, edited or replaced"},
 		"skipped at a restore":  {one, next(2, 3, head), "missing ", "records 2 to 2"},
 		"another hash":          {one, next(2, 2, "ab"), "altered ", "does not continue 1/1:"},
 		"torn before a restore": {one + "{", next(2, 2, head), "altered ", "before it was archived"},
-		"another name":          {one, singleRecordFile(2, 2, one), "altered ", "not those of its name"},
+		"another name":          {one, singleRecordFile(2, 2, one), "altered ", "does not match its name"},
 		"no record":             {one, singleRecordFile(1, 2, "x\n"), "missing altered ", "has no records"},
 		"a break at a restore":  {one, broken(2, head), "broken ", "lost"},
-		"a break after a cut":   {one, broken(2, "ab"), "broken missing ", "before the break"},
+		"a break after a cut":   {one, broken(2, "ab"), "broken missing ", "before the chain break"},
 		"a break after damage":  {"", broken(1, head), "altered broken ", "cannot be read"},
 	} {
 		r, got := verifyArchived(t, []audit.ArchivedFile{singleRecordFile(1, 1, c.first), c.second}).Report, ""
@@ -275,8 +275,8 @@ func TestLocalLogIsComparedFromItsFirstRecord(t *testing.T) {
 		t.Error("a directory without a log passes")
 	}
 	for text, want := range map[string]string{
-		lines[0]: "ends at record 1, and the archive has its records to 2",
-		chainedLines(audit.Record{GrantedBy: "x"}): "to 1 are not those that the archive has in 1/1",
+		lines[0]: "ends at record 1, but the archive has records up to 2",
+		chainedLines(audit.Record{GrantedBy: "x"}): "to 1 differ from the archived copy 1/1",
 	} {
 		writeLogFile(t, dir, 1, text)
 		r, err := a.VerifyLocal(dir, nil, true)

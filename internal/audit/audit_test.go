@@ -138,12 +138,12 @@ func TestVerifyDetectsTampering(t *testing.T) {
 			editFile(t, last, func(b []byte) []byte {
 				return b[:bytes.LastIndexByte(b[:len(b)-1], '\n')+1]
 			})
-		}, "tail was cut"},
+		}, "was truncated"},
 		"last file removed": {func(t *testing.T, _ string, list []string) {
 			if err := os.Remove(list[len(list)-1]); err != nil {
 				t.Fatal(err)
 			}
-		}, "tail was cut"},
+		}, "was truncated"},
 		"first file removed": {func(t *testing.T, _ string, list []string) {
 			if err := os.Remove(list[0]); err != nil {
 				t.Fatal(err)
@@ -161,7 +161,7 @@ func TestVerifyDetectsTampering(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-		}, "exchanged"},
+		}, "renamed or replaced"},
 		"whole log of another life": {func(t *testing.T, dir string, list []string) {
 			for _, f := range list {
 				os.Remove(f)
@@ -169,7 +169,7 @@ func TestVerifyDetectsTampering(t *testing.T) {
 			log := openLog(t, dir, 2000)
 			appendRecords(t, log, 500)
 			log.Close()
-		}, "exchanged or rewritten"},
+		}, "replaced or rewritten"},
 		"garbage": {func(t *testing.T, _ string, list []string) {
 			editFile(t, list[1], func(b []byte) []byte { b[len(b)/2] ^= 0xff; return b })
 		}, ""},

@@ -80,18 +80,18 @@ type chunk struct {
 var ErrDamaged = errors.New("the audit log is damaged: run 'spikectl audit verify DIRECTORY' on its directory, then move that directory aside, keep it, and start the peer: a new chain begins")
 
 // ErrWrongPeer means that the existing files belong to another peer.
-var ErrWrongPeer = errors.New("the audit log is another peer's: check --data-dir, --audit-dir and --id; nothing was changed")
+var ErrWrongPeer = errors.New("the audit log belongs to another peer: check --data-dir, --audit-dir and --id; nothing was changed")
 
 // ErrInUse means that another process writes this log.
-var ErrInUse = errors.New("the audit log is in use by another process: this peer runs already, or --data-dir or --audit-dir is that of another; nothing was changed")
+var ErrInUse = errors.New("the audit log is in use by another process: this peer is already running, or --data-dir or --audit-dir belongs to another peer; nothing was changed")
 
 // ErrNotDurable means that an fsync has failed. The log accepts no records until it is opened
 // again.
-var ErrNotDurable = errors.New("the audit log could not be made durable, restart the peer")
+var ErrNotDurable = errors.New("failed to sync the audit log to disk; restart the peer")
 
 // ErrWriteDeferred accompanies an error of Append after which the log keeps the record. The log writes it
 // when the disk accepts records again.
-var ErrWriteDeferred = errors.New("the record is written when the disk accepts it")
+var ErrWriteDeferred = errors.New("the audit record will be written once the disk accepts writes again")
 
 // Open continues the log in cfg.Dir, or begins a new one. It cuts off an incomplete last line, and
 // removes a last file without a complete line. A crash leaves these, and they were never

@@ -19,7 +19,7 @@ func (l *Log) checkSpace() (err error) {
 	}
 	if room <= 0 {
 		err = fmt.Errorf("the audit log cannot be written: the last %d MiB of its disk are reserved for Raft; "+
-			"make room, or move closed audit files elsewhere", reserve>>20)
+			"free disk space, or move closed audit files elsewhere", reserve>>20)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()

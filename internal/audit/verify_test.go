@@ -153,8 +153,8 @@ func TestVerifyUnreadableFiles(t *testing.T) {
 	}
 	for what, c := range map[string]struct{ was, is, want string }{
 		"a newer format":     {`"format":1`, `"format":2`, "newer than the 1 this program knows"},
-		"no opening record":  {`"op":"audit.file"`, `"op":"secret.get"`, "its head was cut"},
-		"not the first hash": {`"prev":"0`, `"prev":"1`, "does not begin a log"},
+		"no opening record":  {`"op":"audit.file"`, `"op":"secret.get"`, "its first lines were removed"},
+		"not the first hash": {`"prev":"0`, `"prev":"1`, "not a valid start"},
 	} {
 		one := t.TempDir()
 		log := openLog(t, one, 0)

@@ -17,7 +17,7 @@ func (b *Service) runAbandonedRestoreCleanup() {
 	var s StagingProgress
 	for wait.Sleep(b.ctx, stepTimeout) {
 		if err := b.ClearAbandonedRestore(&s, time.Now()); err != nil {
-			b.log.Info("the staging area of a restore that does not go on could not be cleared; it is tried again", "reason", err)
+			b.log.Info("failed to discard the staged data of an abandoned restore; retrying", "reason", err)
 		}
 	}
 }
@@ -43,7 +43,7 @@ func (b *Service) ClearAbandonedRestore(s *StagingProgress, now time.Time) error
 	defer cancel()
 	result, err := b.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_AbandonRestore{AbandonRestore: &fsmpb.AbandonRestore{Id: staged.ID[:]}}})
 	if err == nil && result.Code == fsmpb.Code_OK {
-		b.log.Warn("a restore into the cluster did not go on; what was staged of it is given up", "records", staged.Records, "of", staged.Expected)
+		b.log.Warn("a restore stopped making progress; discarded its staged data", "records", staged.Records, "of", staged.Expected)
 	}
 	return err
 }

@@ -186,7 +186,7 @@ func (s *auditShipper) updateStatus(err error) {
 			now.PendingFiles = len(files) // the archive was not read yet, so count all files
 		}
 		if before == nil || before.Error == "" {
-			s.b.log.Warn("a closed file of the audit log could not be stored in the archive; the next try follows, and this peer goes on logging", "error", err)
+			s.b.log.Warn("failed to upload a closed audit file to the archive; retrying, local audit logging continues", "error", err)
 		}
 	}
 	s.b.auditStatus.Store(now)

@@ -95,13 +95,13 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 			if lags, err = archive.Repair(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
 				b.backends.recordComparison(lags, began, b.now())
 				if len(lags) == 0 { // tells an operator who replaces a store when the next one may go
-					b.log.Info("every store of the archive has all objects", "archive", b.ArchiveName())
+					b.log.Info("every archive backend has all objects", "archive", b.ArchiveName())
 				}
 			}
 		}
 	}
 	if err != nil && ctx.Err() == nil {
-		b.log.Warn("the stores of the archive could not be compared; it is tried again", "error", err)
+		b.log.Warn("failed to compare the archive backends; retrying", "error", err)
 	}
 	return err == nil
 }
@@ -148,7 +148,7 @@ func backendLagAlarm(list []types.ArchiveBackend) types.Alarm {
 			a.Since = s.LaggingSince
 		}
 	}
-	a.Detail = "not every store of the archive has everything: " + strings.Join(texts, "; ") +
-		". The others have it. When the store works again, it gets what it lacks. If it is lost, put another in its place: docs/archive.md"
+	a.Detail = "some archive backends are missing objects: " + strings.Join(texts, "; ") +
+		". The other backends have them, and they are copied once the backend works again. If it is lost, replace it: docs/archive.md"
 	return a
 }

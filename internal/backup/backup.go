@@ -178,4 +178,4 @@ func (b *Service) openArchive() (*snapshot.Archive, error) {
 	return snapshot.New(bucket, "", b.cfg.SpoolDir), nil
 }
 
-var errNoArchive = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "no_archive", Message: "this peer has none: start the peers with --archive, or save into a file (--out)"}
+var errNoArchive = &secret.Error{Code: secret.CodeConflict, Subject: "archive", Reason: "no_archive", Message: "no archive is configured on this peer: start the peers with --archive, or save into a file (--out)"}

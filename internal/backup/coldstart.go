@@ -43,7 +43,7 @@ type ColdStart struct {
 const causeRestoreLatest = "setting restore-latest"
 
 // manualRestoreHint tells an operator how to restore manually.
-const manualRestoreHint = "to restore by hand, stop this peer, restore into another, empty directory with 'spikectl snapshot restore --archive … --data-dir … --id … --peer-address … --share …', start it there without --restore-latest, and take the other peers in with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
+const manualRestoreHint = "to restore manually, stop this peer, restore into another, empty directory with 'spikectl snapshot restore --archive … --data-dir … --id … --peer-address … --share …', start it there without --restore-latest, and add the other peers with 'spikectl cluster join ID HOST:PORT' (docs/recovery.md)"
 
 func coldStartErrorf(format string, a ...any) error {
 	return fmt.Errorf("%w: %w", cluster.ErrColdStart, fmt.Errorf(format, a...))
@@ -95,7 +95,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 		}
 	}
 	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
-		b.log.Warn("all peers are empty: the newest state of the archive is read and verified", "archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
+		b.log.Warn("no peer has data; reading and verifying the newest state in the archive", "archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
 	}
 	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
@@ -107,7 +107,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 		if errors.As(err, new(*snapshot.ForkError)) {
 			return none, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used", err, manualRestoreHint)
 		}
-		return none, coldStartErrorf("the archive %s does not restore: %w; %s, with --at or --incarnation of an earlier state", b.ArchiveName(), err, manualRestoreHint)
+		return none, coldStartErrorf("the archive %s cannot be restored: %w; %s, with --at or --incarnation of an earlier state", b.ArchiveName(), err, manualRestoreHint)
 	}
 	begins, err := a.toSeedOptions()
 	if rehearses {
@@ -121,7 +121,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 		return none, coldStartErrorf("%w", err)
 	}
 	if c.shouldLog(fmt.Sprintf("read %d", a.report.Index)) {
-		b.log.Warn("the newest state of the archive is whole", "incarnation", a.report.Incarnation, "index", a.report.Index, "snapshot", a.report.Snapshot.Created.Format(time.RFC3339),
+		b.log.Warn("verified the newest state in the archive", "incarnation", a.report.Incarnation, "index", a.report.Index, "snapshot", a.report.Snapshot.Created.Format(time.RFC3339),
 			"newest object", a.report.NewestObjectTime.Format(time.RFC3339), "age", b.now().Sub(a.report.NewestObjectTime).Round(time.Second), "secrets", a.report.Secrets, "policies", a.report.Policies)
 		if a.report.IgnoredObjects != "" {
 			b.log.Warn("the archive has objects that the cluster did not store; they were ignored", "objects", a.report.IgnoredObjects)
@@ -174,7 +174,7 @@ func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snaps
 	ours := claimed && begun != nil && begun.Incarnation == highest && begun.Nonce == claim.Nonce
 	switch {
 	case last == 0:
-		return coldStartErrorf("the archive %s has no snapshot: check its address; only for a new cluster, remove --restore-latest from all peers and name another place for its archive", c.Backup.ArchiveName())
+		return coldStartErrorf("the archive %s has no snapshot: check its address; only for a new cluster, remove --restore-latest from all peers and configure a different archive", c.Backup.ArchiveName())
 	case ours && last < highest, begun != nil && highest < begun.Incarnation:
 		return nil
 	case claimed && last < highest:
@@ -184,11 +184,11 @@ func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snaps
 		if claimed {
 			others = fmt.Sprintf("%s of the peers %s", claim.By, strings.Join(claim.Peers, ","))
 		}
-		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, and by now the archive is of incarnation %d, which %s began: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
+		return coldStartErrorf("this peer began to restore incarnation %d of cluster %x, but the archive has moved on to incarnation %d, which %s started: %s", begun.Incarnation, id, highest, others, abandonRestoreHint)
 	case last < highest:
-		return coldStartErrorf("incarnation %d of cluster %x was begun and has no snapshot in the archive, so it is not known whether it is still alive somewhere; %s", highest, id, manualRestoreHint)
+		return coldStartErrorf("incarnation %d of cluster %x was started but has no snapshot in the archive, so it may still be running somewhere; %s", highest, id, manualRestoreHint)
 	case claimed && !slices.Equal(claim.Peers, c.peerList()):
-		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer does not restore it by itself. If those peers will never come back, %s", highest, id, strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), manualRestoreHint)
+		return coldStartErrorf("incarnation %d of cluster %x belongs to the peers %s since %s, so this peer will not restore it automatically. If those peers will never come back, %s", highest, id, strings.Join(claim.Peers, ", "), claim.When.Format(time.RFC3339), manualRestoreHint)
 	}
 	return nil
 }
@@ -199,7 +199,7 @@ func (c *ColdStart) checkClaimSupport(ctx context.Context, archive *snapshot.Arc
 	if !c.isProbed {
 		err := archive.CheckClaimSupport(ctx)
 		if err != nil && !errors.Is(err, snapshot.ErrNoConditionalPut) {
-			return coldStartErrorf("what the archive's store does could not be found out: %w", err)
+			return coldStartErrorf("failed to check whether the archive backend supports conditional writes: %w", err)
 		}
 		c.isProbed, c.claimSupportErr = true, err
 	}
@@ -209,10 +209,10 @@ func (c *ColdStart) checkClaimSupport(ctx context.Context, archive *snapshot.Arc
 	return nil
 }
 
-const abandonRestoreHint = "to give that up, start it with another, empty --data-dir"
+const abandonRestoreHint = "to abandon that restore, start this peer with another, empty --data-dir"
 
 func alreadyClaimedError(e *snapshot.AlreadyClaimedError) error {
-	return coldStartErrorf("%w, and has not shipped anything since. If those peers are alive, the cluster is theirs; if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its stores) and start this peer with another, empty --data-dir, or else %s",
+	return coldStartErrorf("%w, and nothing was uploaded since. If those peers are running, they own the cluster; if they will never come back, remove the object v1/%x/%020d/claim from the archive (from each of its backends) and start this peer with another, empty --data-dir, or else %s",
 		e, e.By.Cluster, e.By.Incarnation, manualRestoreHint)
 }
 
@@ -252,7 +252,7 @@ func (c *ColdStart) SubmitShare(share types.SubmitShareRequest) (types.SubmitSha
 	c.mu.Unlock()
 	if len(waits) == 0 {
 		first := slices.MinFunc(c.Peers, func(a, b cluster.Peer) int { return strings.Compare(a.ID, b.ID) })
-		return types.SubmitShareResponse{}, secret.Errorf(secret.CodeUnavailable, "this peer does not wait for shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
+		return types.SubmitShareResponse{}, secret.Errorf(secret.CodeUnavailable, "this peer is not waiting for recovery shares: the peer with the lowest id (%s) restores the cluster from the archive, and its status says what it waits for", first.ID)
 	}
 	// A writer to the archive can add keyrings of other share sets. The share tells which one is
 	// meant.
@@ -283,7 +283,7 @@ func (c *ColdStart) Claim(ctx context.Context, a cluster.ColdStartAttempt) error
 		c.Backup.seal.Lock()
 		return alreadyClaimedError(other)
 	}
-	return coldStartErrorf("incarnation %d could not be claimed, which is tried again: %w", a.Incarnation, err)
+	return coldStartErrorf("failed to claim incarnation %d in the archive, retrying: %w", a.Incarnation, err)
 }
 
 // runAudited runs act, and records it as caused by the setting restore-latest.

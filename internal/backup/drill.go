@@ -63,7 +63,7 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 	var ours *secret.Error
 	switch {
 	case ctx.Err() != nil:
-		return nil, &secret.Error{Code: secret.CodeUnavailable, Message: "the drill was given up, because this peer stops or does not lead any more", Cause: err}
+		return nil, &secret.Error{Code: secret.CodeUnavailable, Message: "the restore drill was canceled, because this peer is stopping or is no longer the leader", Cause: err}
 	case errors.As(err, &ours):
 		return nil, ours
 	}
@@ -74,7 +74,7 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 		d.DataHash = report.DataHash[:]
 	} else {
 		d.Last, d.Reason = max(d.Last, d.Snapshot), truncateReason(err)
-		b.log.Error("the archive could not be restored in a drill: find out why, and have a new snapshot made ('spikectl snapshot save')", "error", err)
+		b.log.Error("the restore drill failed: find the cause, and take a new snapshot ('spikectl snapshot save')", "error", err)
 	}
 	for {
 		step, cancel := context.WithTimeout(ctx, stepTimeout)
@@ -89,7 +89,7 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 		case result.Code == fsmpb.Code_SEALED:
 			return nil, errSealedDuringDrill
 		case result.Code != fsmpb.Code_OK && result.Code != fsmpb.Code_CONFLICT:
-			return nil, fmt.Errorf("the state machine refused the record of a drill: %s %s", result.Code, result.Reason)
+			return nil, fmt.Errorf("the state machine rejected the restore drill's result: %s %s", result.Code, result.Reason)
 		}
 		d.Index, d.Time = result.Index, b.now().UnixNano()
 		if recorded := b.findRecordedDrill(id); recorded != nil {
@@ -99,7 +99,7 @@ func (b *Service) runDrill(ctx context.Context, id [16]byte) (*fsmpb.Drill, erro
 	}
 }
 
-var errSealedDuringDrill = &secret.Error{Code: secret.CodeSealed, Message: "this peer was sealed during the drill, of which nothing is on record"}
+var errSealedDuringDrill = &secret.Error{Code: secret.CodeSealed, Message: "this peer was sealed during the restore drill; no result was recorded"}
 
 // restoreInMemory reads the newest state of this cluster's archive and decrypts all of it. A
 // *secret.Error means that this peer could not even try. After other errors the report covers the
@@ -156,7 +156,7 @@ func keysUnavailableError(err error) error {
 	if e := replica.TranslateSealError(err); secret.CodeOf(e) == secret.CodeSealed {
 		return e
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer has not got the newest root key yet; ask again, or another peer", Cause: err}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer does not have the newest root key yet; retry, or use another peer", Cause: err}
 }
 
 // truncateReason shortens the text of an error to fit into the record.
@@ -188,7 +188,7 @@ func AddDrillStatus(view *fsm.View, out *types.Status) {
 		out.LastDrill = &answer
 		if !answer.OK {
 			out.Alarms = append(out.Alarms, types.Alarm{Kind: alarmDrillFailed, Since: answer.Time, Detail: "the archive could not be restored in a drill on " + d.Peer + ": " + d.Reason +
-				"; find out why, have a new snapshot made ('spikectl snapshot save'), and drill again ('spikectl snapshot drill')"})
+				"; find the cause, take a new snapshot ('spikectl snapshot save'), and run the drill again ('spikectl snapshot drill')"})
 		}
 	}
 	if d := fsm.LastGoodDrill(view.Drills()); d != nil {

@@ -26,11 +26,11 @@ func archiveError(err error) error {
 	case errors.Is(err, snapshot.ErrUnreliableTimes):
 		return conflict("archive_times", err.Error())
 	case errors.As(err, new(*snapshot.ForkError)):
-		return conflict("archive_fork", err.Error()+"; name one with --incarnation")
+		return conflict("archive_fork", err.Error()+"; choose one with --incarnation")
 	case errors.As(err, &gap):
 		return conflict("archive_gap", err.Error())
 	case errors.Is(err, errUndecryptableRecord):
-		return conflict("archive_keys", "a record of that state is under a key that this cluster does not have any more")
+		return conflict("archive_keys", "a record in the archived state is encrypted with a key that this cluster no longer has")
 	case errors.Is(err, snapshot.ErrHeaderMismatch):
 		return conflict("archive_foreign", err.Error())
 	case errors.Is(err, snapshot.ErrCorrupt), errors.Is(err, snapshot.ErrFormat), errors.Is(err, snapshot.ErrNotFound), errors.Is(err, fsm.ErrCorruptSnapshot), errors.As(err, new(*fsm.UnknownLevelError)):

@@ -52,7 +52,7 @@ func (e *job[R]) startOnce(id [16]byte, start func(func()), work func() (R, erro
 	case e.done != nil && e.id == id:
 		return e.done, nil
 	case running:
-		return nil, &secret.Error{Code: secret.CodeConflict, Reason: "under_way", Message: "this peer is already doing that for another caller or on its schedule; ask again when it is done"}
+		return nil, &secret.Error{Code: secret.CodeConflict, Reason: "under_way", Message: "a snapshot or drill of this kind is already running on this peer; retry when it has finished"}
 	}
 	done = make(chan struct{})
 	e.id, e.done = id, done

@@ -159,7 +159,7 @@ func (b *Service) runScheduledDrill(ctx context.Context) bool {
 		return err
 	})
 	if err != nil && ctx.Err() == nil {
-		b.log.Warn("the archive could not be drilled; it is tried again", "error", err)
+		b.log.Warn("failed to run the restore drill; retrying", "error", err)
 	}
 	return err == nil
 }
@@ -178,9 +178,9 @@ func (b *Service) applyRetention(ctx context.Context) {
 	if result.Forbidden = errors.Is(err, snapshot.ErrForbidden); err != nil && ctx.Err() == nil {
 		result.Error = err.Error()
 		if result.Forbidden {
-			b.log.Info("the store lets this peer delete nothing from the archive; retention is up to the store then", "error", err)
+			b.log.Info("the archive backend forbids deletes; old snapshots must be removed by the backend's own rules", "error", err)
 		} else {
-			b.log.Warn("retention did not come to its end; the next drill has it done again", "error", err)
+			b.log.Warn("failed to prune old snapshots; retrying after the next restore drill", "error", err)
 		}
 	}
 	b.lastPrune.Store(&result)

@@ -79,7 +79,7 @@ type unsealedArchive struct {
 	findings      snapshot.Findings
 }
 
-var errMultipleClusters = errors.New("the archive holds more than one cluster: name the one that is meant")
+var errMultipleClusters = errors.New("the archive holds more than one cluster: specify which one to use")
 
 // NewestSealState returns the state of the seal whose cluster and share set the shares must be of. It is that
 // of the newest keyring that can be read, and not authenticated.
@@ -325,7 +325,7 @@ func (a *archivedState) replay(ctx context.Context, r ReadOptions, plan snapshot
 }
 
 // errUndecryptableRecord means that a record of the archive does not decrypt.
-var errUndecryptableRecord = errors.New("a record does not open under the keyring of the archive")
+var errUndecryptableRecord = errors.New("a record cannot be decrypted with the archive's keyring")
 
 // decryptAll decrypts every record of the state.
 func (a *archivedState) decryptAll(ctx context.Context) error {
@@ -398,7 +398,7 @@ func (m replayTarget) Restore(h snapshot.Header, r io.Reader) error {
 	id, _ := view.Cluster()
 	data, all := view.Hashes()
 	if view.Index() != h.Last || data != h.Data || all != h.All || [16]byte(id) != m.cluster {
-		return fmt.Errorf("%w: the state is not the one that its header describes", snapshot.ErrHeaderMismatch)
+		return fmt.Errorf("%w: the snapshot's content does not match its header", snapshot.ErrHeaderMismatch)
 	}
 	return nil
 }

@@ -92,14 +92,14 @@ func (r *liveRestore) runConfirmed(ctx context.Context, q types.RestoreArchiveRe
 		return errPlanOutdated
 	}
 	if now, ok := r.b.replica.View().Staged(); ok && now != before {
-		return restoreConflictError("restore_running", "another restore is under way; nothing was changed")
+		return restoreConflictError("restore_running", "another restore is in progress; nothing was changed")
 	}
 	return r.execute(ctx)
 }
 
-var errPlanOutdated = restoreConflictError("plan_outdated", "the code is not that of the plan as it would be now: "+
-	"keys were sealed, or something restored, since it was made, the archive holds another snapshot, or the plan "+
-	"had another --path or --prefix; nothing was changed: ask for a new plan")
+var errPlanOutdated = restoreConflictError("plan_outdated", "the restore plan code is out of date: "+
+	"the cluster was sealed or restored since, the archive holds another snapshot, or the plan "+
+	"had another --path or --prefix; nothing was changed: request a new plan")
 
 // targetFromCode returns q with the state that its code names, unless q names a state itself.
 func targetFromCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest, error) {
@@ -114,10 +114,10 @@ func targetFromCode(q types.RestoreArchiveRequest) (types.RestoreArchiveRequest,
 // newRestore checks whether the cluster allows a restore now.
 func (b *Service) newRestore(ctx context.Context, progress func(types.RestoreEvent)) (r *liveRestore, done func(), err error) {
 	if b.cfg.ArchiveURL == "" {
-		return nil, nil, restoreConflictError("no_archive", "this peer is configured without an archive: give all peers --archive")
+		return nil, nil, restoreConflictError("no_archive", "no archive is configured on this peer: set --archive on all peers")
 	}
 	if !b.restoreMu.TryLock() {
-		return nil, nil, restoreConflictError("restore_running", "this peer is at work on a restore, or on the plan of one; ask again when that is over")
+		return nil, nil, restoreConflictError("restore_running", "this peer is already planning or running a restore; retry when it has finished")
 	}
 	r = &liveRestore{b: b, progress: progress}
 	defer func() {
@@ -172,7 +172,7 @@ func (r *liveRestore) readTarget(ctx context.Context, target types.RestoreArchiv
 			return archiveError(err)
 		}
 		if target.Index != 0 && target.Index != at {
-			return secret.Invalid("index", "give an index or a time")
+			return secret.Invalid("index", "specify an index or a time, not both")
 		}
 		target.Index = at
 	}
@@ -250,7 +250,7 @@ func (r *liveRestore) planFullRestore(ctx context.Context, target types.RestoreA
 	r.plan.Code = planCode(r.plan, r.sealState, "")
 	size, _ := view.Size()
 	if _, limit := r.liveView.Size(); size > limit {
-		return &secret.Error{Code: secret.CodeFull, Message: fmt.Sprintf("what the archive holds, %d bytes, is over the limit of this cluster's state, %d: raise state_limit_bytes first; nothing was changed", size, limit)}
+		return &secret.Error{Code: secret.CodeFull, Message: fmt.Sprintf("the archived state (%d bytes) exceeds this cluster's state limit (%d bytes): raise state_limit_bytes first; nothing was changed", size, limit)}
 	}
 	return nil
 }
@@ -279,7 +279,7 @@ func parsePlanCode(code string) (incarnation, index uint64, err error) {
 			return incarnation, index, nil
 		}
 	}
-	return 0, 0, secret.Invalid("confirm", "this is no code of a plan")
+	return 0, 0, secret.Invalid("confirm", "not a valid restore plan code")
 }
 
 // hashPlanCode returns the hash of a code that the state stores.

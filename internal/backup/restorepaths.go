@@ -31,7 +31,7 @@ type PutFunc = func(ctx context.Context, path string, values secret.Values, expe
 func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequest, put PutFunc,
 	progress func(types.RestoreEvent)) (plan types.RestorePlan, err error) {
 	if q.Only == nil || (q.Only.Path == "") == (q.Only.Prefix == "") {
-		return plan, secret.Invalid("only", "give either a path or a prefix")
+		return plan, secret.Invalid("only", "specify either a path or a prefix")
 	}
 	if q.Confirm != "" {
 		if q, err = targetFromCode(q); err != nil {
@@ -63,8 +63,8 @@ func (b *Service) RestoreSecrets(ctx context.Context, q types.RestoreArchiveRequ
 	return r.plan, nil
 }
 
-var errSelectionOutdated = restoreConflictError("plan_outdated", "the code is not that of the plan as it would be now: "+
-	"a selected secret has changed since (also by a restore with this code), keys were sealed, or the plan had "+
+var errSelectionOutdated = restoreConflictError("plan_outdated", "the restore plan code is out of date: "+
+	"a selected secret has changed since (possibly by a restore with this code), the cluster was sealed, or the plan had "+
 	"another --path or --prefix; this request changed nothing: make a new plan, without --confirm")
 
 // secretWrite is one secret that a restore writes.
@@ -155,7 +155,7 @@ func (r *liveRestore) hasSameValue(a, b *fsmpb.Secret) bool {
 
 func (r *liveRestore) writeSecret(ctx context.Context, w secretWrite, put PutFunc) error {
 	if err := ctx.Err(); err != nil {
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "the request ended", Cause: err}
+		return &secret.Error{Code: secret.CodeUnavailable, Message: "the request was canceled or timed out", Cause: err}
 	}
 	plain, err := r.decryptValue(w.archived)
 	if err != nil {
@@ -180,7 +180,7 @@ func partialRestoreError(written, total int, err error) error {
 	if known := (*secret.Error)(nil); errors.As(err, &known) {
 		why = known.Message
 	}
-	e.Message = fmt.Sprintf("it stopped after %d of %d secrets (%s); make a new plan for the rest, without --confirm",
+	e.Message = fmt.Sprintf("the restore stopped after %d of %d secrets (%s); make a new plan for the rest, without --confirm",
 		written, total, why)
 	return e
 }

@@ -27,7 +27,7 @@ func (b *Service) Save(ctx context.Context, q types.JobRequest) (types.SnapshotR
 	answer, err := rpc.Call[types.JobRequest, types.SnapshotResponse](ctx, b.cfg.Transport, rpc.ToLeader, rpcSave, q)
 	// Asking again does no harm, so this error does not say that the outcome is unknown.
 	if errors.Is(err, rpc.ErrNoResponse) {
-		err = &secret.Error{Code: secret.CodeUnavailable, Message: "the leader, which ships into the archive, does not answer; ask again", Cause: err}
+		err = &secret.Error{Code: secret.CodeUnavailable, Message: "the leader, which uploads snapshots to the archive, is not responding; retry", Cause: err}
 	}
 	return answer, err
 }
@@ -40,7 +40,7 @@ func (b *Service) handleSave(ctx context.Context, q types.JobRequest) (answer ty
 	}
 	s := b.shipper.Load()
 	if s == nil {
-		return answer, &secret.Error{Code: secret.CodeUnavailable, Subject: "archive", Message: "no peer ships into the archive now, which takes a leader with its keys and --archive; see 'spikectl status'"}
+		return answer, &secret.Error{Code: secret.CodeUnavailable, Subject: "archive", Message: "no peer is uploading to the archive now: that requires an unsealed leader with --archive; see 'spikectl status'"}
 	}
 	item, done, err := b.saveJob.startOrWait(ctx, id, b.wg.Go, func() (snapshot.ObjectInfo, error) { return s.Save(b.ctx) })
 	if err != nil {
@@ -65,7 +65,7 @@ func saveError(err error) error {
 // acknowledged before the call.
 func (b *Service) Export(ctx context.Context, begin func(size int64) (io.Writer, error)) error {
 	if b.auditor.Sealed() {
-		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys to write an archive with"}
+		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys to encrypt the snapshot"}
 	}
 	id, incarnation, ok := b.cfg.Log.Identity()
 	if !ok {

@@ -27,11 +27,11 @@ func (b *Service) runLogShipper() {
 		if err != nil {
 			if said != err.Error() {
 				said = err.Error()
-				b.log.Error("the archive cannot be used; writes go on without it", "error", err)
+				b.log.Error("the archive cannot be used; client writes continue, but are not backed up", "error", err)
 			}
 			continue
 		}
-		b.log.Info("this peer ships the log into the archive", "archive", b.ArchiveName())
+		b.log.Info("started uploading the Raft log to the archive", "archive", b.ArchiveName())
 		ctx, cancel := context.WithCancel(b.ctx)
 		b.shipper.Store(s)
 		done := make(chan struct{})
@@ -44,7 +44,7 @@ func (b *Service) runLogShipper() {
 		cancel()
 		<-done
 		b.shipper.Store(nil)
-		b.log.Info("this peer does not ship the log any more", "shipped", s.Status().Shipped)
+		b.log.Info("stopped uploading the Raft log to the archive", "shipped", s.Status().Shipped)
 	}
 }
 
@@ -88,7 +88,7 @@ func (b *Service) Alarms() (alarms []types.Alarm) {
 			". They are ignored. Find out what else can write there, and change its credentials"})
 	}
 	if a.TruncatedIndex > 0 {
-		alarms = append(alarms, types.Alarm{Kind: AlarmTruncated, Since: a.AnomalyTime, Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. What this peer still has is stored again. "+
+		alarms = append(alarms, types.Alarm{Kind: AlarmTruncated, Since: a.AnomalyTime, Detail: fmt.Sprintf("the archive was complete up to index %d, and its end is missing now. This peer uploads again what it still has. "+
 			"Find out what can delete there, and protect the bucket with object lock", a.TruncatedIndex)})
 	}
 	if a.SupersededBy != 0 {

@@ -88,7 +88,7 @@ func encodeSealState(view *fsm.View) []byte {
 func decodeSealState(b []byte) (st seal.State, pb *fsmpb.SnapshotHeader, err error) {
 	pb = new(fsmpb.SnapshotHeader)
 	if err := proto.Unmarshal(b, pb); err != nil || len(pb.ClusterId) != 16 || pb.Seal.GetCommitted() == nil || pb.Level > fsm.Level {
-		return st, nil, fmt.Errorf("%w: the keyring's state of the seal", snapshot.ErrFormat)
+		return st, nil, fmt.Errorf("%w: invalid seal state in the archived keyring", snapshot.ErrFormat)
 	}
 	st = replica.SealStateFromProto(pb.Seal, pb.ClusterId, pb.Incarnation)
 	if err := st.Committed.Validate(); err != nil {

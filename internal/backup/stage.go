@@ -80,15 +80,15 @@ func (r *liveRestore) abort(ctx context.Context, cause error) error {
 	case err == nil && secret.CodeOf(cause) == secret.CodeOutcomeUnknown:
 		return restoreAbortedError(cause)
 	case err != nil && unread != nil && (r.commitSent || secret.CodeOf(cause) == secret.CodeConflict):
-		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "it could not be found out whether the restore was done: ask again with the same code, which says so", Cause: errors.Join(cause, unread)}
+		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome of the restore is unknown: retry with the same plan code to find out", Cause: errors.Join(cause, unread)}
 	case err != nil && secret.CodeOf(err) != secret.CodeConflict:
-		r.b.log.Warn("the staging area of a restore that failed could not be cleared; the leader does it in some minutes", "error", err)
+		r.b.log.Warn("failed to discard the staged data of a failed restore; the leader will discard it in a few minutes", "error", err)
 	}
 	return cause
 }
 
 func restoreAbortedError(cause error) error {
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "the restore was given up; nothing was changed", Cause: cause}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "the restore was aborted; nothing was changed", Cause: cause}
 }
 
 // restoredIndex returns the index at which v was restored with this code, or 0.
@@ -109,7 +109,7 @@ func (r *liveRestore) checkCommitted(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	r.plan.RestoredAt = at
-	r.b.log.Info("a state of the archive was restored into the cluster", "incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
+	r.b.log.Info("restored the cluster's state from the archive", "incarnation", r.plan.Incarnation, "index", r.plan.Index, "at", r.plan.RestoredAt)
 	return true, nil
 }
 
@@ -163,7 +163,7 @@ func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error
 		case now > shipped:
 			shipped, since = now, time.Now()
 		case time.Since(since) > shipTimeout:
-			return restoreConflictError("archive_behind", "the archive takes nothing of the log now, and what the restore would take away would not be in it; nothing was changed: see 'spikectl status'")
+			return restoreConflictError("archive_behind", "uploads to the archive are stalled, so the data that this restore replaces would not be backed up; nothing was changed: see 'spikectl status'")
 		}
 		select {
 		case <-ctx.Done():
@@ -244,7 +244,7 @@ func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsm
 		unknown = unknown || code == secret.CodeOutcomeUnknown
 		if code == secret.CodeTooLarge || r.b.ctx.Err() != nil || ctx.Err() != nil || time.Since(began) > stageTimeout {
 			if commits && unknown {
-				return nil, &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the restore may or may not have been made; ask again with the same code, which says so", Cause: err}
+				return nil, &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the restore may or may not have been applied; retry with the same plan code to find out", Cause: err}
 			}
 			return nil, restoreAbortedError(err)
 		}
@@ -262,13 +262,13 @@ func restoreResultError(result *fsmpb.Result) error {
 	case fsmpb.Code_SEALED:
 		return replica.TranslateSealError(seal.ErrOperatorSealed)
 	case fsmpb.Code_BASIS_MOVED:
-		return restoreConflictError("plan_outdated", "the cluster was sealed, or something restored, since the plan was made; nothing was changed by this: ask for a new plan")
+		return restoreConflictError("plan_outdated", "the cluster was sealed or restored since the plan was made; this request changed nothing: request a new plan")
 	case fsmpb.Code_SUPERSEDED:
-		return restoreConflictError("superseded", "another restore came in between, or this one was given up for want of progress; nothing was changed by this")
+		return restoreConflictError("superseded", "another restore replaced this one, or it was aborted for lack of progress; this request changed nothing")
 	case fsmpb.Code_CONFLICT:
-		return restoreConflictError("keyring_moved", "keys are being rotated, or a share set is pending; nothing was changed: ask again when that is over")
+		return restoreConflictError("keyring_moved", "a key rotation or rekey is in progress; nothing was changed: retry when it has finished")
 	case fsmpb.Code_STATE_FULL:
-		return secret.Errorf(secret.CodeFull, "what the archive holds is over the limit of this cluster's state; raise state_limit_bytes first; nothing was changed")
+		return secret.Errorf(secret.CodeFull, "the archived state exceeds this cluster's state limit; raise state_limit_bytes first; nothing was changed")
 	}
 	return &secret.Error{Code: secret.CodeInternal, Message: "the restore was refused by the state machine; nothing was changed", Reason: result.Code.String(), Cause: errors.New(result.Reason)}
 }

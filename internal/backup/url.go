@@ -18,11 +18,11 @@ func parseArchiveURL(text string) (dir string, bucket *url.URL, prefix string, e
 	u, err := url.Parse(text)
 	switch {
 	case err != nil: // err would quote the address, which may have credentials
-		return "", nil, "", errors.New("the address of the archive is no URL; write file:///DIRECTORY or s3://BUCKET/PREFIX")
+		return "", nil, "", errors.New("the archive address is not a URL; use file:///DIRECTORY or s3://BUCKET/PREFIX")
 	case u.Scheme == "file" && u.Host == "" && u.Path != "" && u.RawQuery == "":
 		return u.Path, nil, "", nil
 	case u.Scheme == "file":
-		return "", nil, "", errors.New("the address of an archive in a directory is file:///DIRECTORY")
+		return "", nil, "", errors.New("the address of a directory archive must be file:///DIRECTORY")
 	case u.Scheme == "s3":
 		if err := s3.ValidateURL(u); err != nil {
 			return "", nil, "", err
@@ -30,7 +30,7 @@ func parseArchiveURL(text string) (dir string, bucket *url.URL, prefix string, e
 		prefix, err = snapshot.ParsePrefix(u.Path)
 		return "", u, prefix, err
 	}
-	return "", nil, "", fmt.Errorf("an archive cannot be at %.20q; write file:///DIRECTORY or s3://BUCKET/PREFIX", u.Scheme+"://")
+	return "", nil, "", fmt.Errorf("unsupported archive scheme %.20q; use file:///DIRECTORY or s3://BUCKET/PREFIX", u.Scheme+"://")
 }
 
 // SplitBackendURLs returns the addresses of the stores of an archive. A comma in an address is written %2C.
@@ -90,11 +90,11 @@ func openBackends(ctx context.Context, where string, mayWrite func() error) (lis
 // It only works for buckets.
 func ProbeBackend(ctx context.Context, where string) (s3.Capabilities, error) {
 	if len(SplitBackendURLs(where)) > 1 {
-		return s3.Capabilities{}, errors.New("stores are probed one by one: give the address of one")
+		return s3.Capabilities{}, errors.New("only one archive backend can be probed at a time: specify a single address")
 	}
 	_, u, prefix, err := parseArchiveURL(where)
 	if err == nil && u == nil {
-		err = errors.New("only a store of buckets is probed, s3://…; a directory does what archives need if it has hard links")
+		err = errors.New("only s3:// backends can be probed; a directory works as an archive if it supports hard links")
 	}
 	if err != nil {
 		return s3.Capabilities{}, err
@@ -114,7 +114,7 @@ func ValidateArchiveURL(text string) error {
 			return err
 		}
 		if slices.ContainsFunc(list[:i], func(s string) bool { return BackendName(s) == BackendName(one) }) {
-			return errors.New("it names one store twice, which protects nothing")
+			return errors.New("the same archive backend is listed twice")
 		}
 	}
 	return nil
@@ -127,9 +127,9 @@ func ValidateQuorum(where string, writeQuorum int) error {
 	case writeQuorum == 0:
 		return nil
 	case n == 1:
-		return errors.New("--archive names one store, which needs none: remove it, or name several stores, joined by commas")
+		return errors.New("a quorum needs several backends, but --archive lists one: remove the quorum, or list several backends, separated by commas")
 	case writeQuorum < least || writeQuorum > n:
-		return fmt.Errorf("of %d stores in --archive, between %d and %d can be required", n, least, n)
+		return fmt.Errorf("with %d backends in --archive, the quorum must be between %d and %d", n, least, n)
 	}
 	return nil
 }

@@ -26,7 +26,7 @@ const retryInterval = time.Second
 
 var (
 	errClosed       = errors.New("identity: the source is closed")
-	errUnregistered = errors.New("the agent knows no identity for this process: register a workload entry that selects it")
+	errUnregistered = errors.New("the SPIFFE agent has no identity for this process: register a workload entry that selects it")
 )
 
 // agentWatcher follows what the Workload API says, and keeps this process's own SVID and the bundles.
@@ -107,7 +107,7 @@ func (a *agentWatcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	for _, svid := range x.SVIDs {
 		ids = append(ids, svid.ID.String())
 	}
-	refusal := fmt.Errorf("the agent gives this process only other identities (%s): correct its registration entry", strings.Join(ids, ", "))
+	refusal := fmt.Errorf("the SPIFFE agent gives this process only other identities (%s): correct its registration entry", strings.Join(ids, ", "))
 	a.recordResult(refusal, refusal.Error())
 }
 
@@ -139,9 +139,9 @@ func (a *agentWatcher) recordResult(refusal error, problem string) {
 	switch {
 	case a.closed || problem == a.lastProblem:
 	case problem == "":
-		a.log.Info("the SPIFFE agent gives this process its identity", "socket", a.socket, "spiffe_id", a.svid.ID.String())
+		a.log.Info("received an SVID from the SPIFFE agent", "socket", a.socket, "spiffe_id", a.svid.ID.String())
 	case a.svid != nil:
-		a.log.Warn("no new SVID: the present one serves until it ends", "socket", a.socket, "problem", problem, "ends", a.svid.Certificates[0].NotAfter)
+		a.log.Warn("failed to renew the SVID; using the current one until it expires", "socket", a.socket, "problem", problem, "ends", a.svid.Certificates[0].NotAfter)
 	default:
 		a.log.Warn("no SVID yet", "socket", a.socket, "problem", problem)
 	}

@@ -57,10 +57,10 @@ func TestProblemsOfTheAgentAreReported(t *testing.T) {
 		{sendSVIDs("/other", "/own"), true, "spiffe_id=spiffe://a/own", "sent no new one"},
 		{sendSVIDs("/own"), true, "", "sent no new one"},
 		{sendError(codes.Canceled), true, "", "sent no new one"},
-		{sendError(codes.Unavailable), true, "no new SVID", "Unavailable"},
+		{sendError(codes.Unavailable), true, "failed to renew the SVID", "Unavailable"},
 		{sendError(codes.Unavailable), true, "", "Unavailable"},
-		{sendError(codes.PermissionDenied), false, "no new SVID", "PermissionDenied"},
-		{sendError(codes.Unavailable), false, "no new SVID", "Unavailable"},
+		{sendError(codes.PermissionDenied), false, "failed to renew the SVID", "PermissionDenied"},
+		{sendError(codes.Unavailable), false, "failed to renew the SVID", "Unavailable"},
 		{func(a *agentWatcher) { a.closed = true; sendError(codes.Internal)(a) }, false, "", "Internal"},
 	} {
 		log.Reset()

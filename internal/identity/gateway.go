@@ -13,7 +13,7 @@ import (
 const GatewayPath = "/spike/gateway"
 
 // ErrNotGateway means that an identity is not an S3 gateway of a trusted domain.
-var ErrNotGateway = errors.New("it is not a gateway of a trusted domain")
+var ErrNotGateway = errors.New("the identity is not a gateway of a trusted domain")
 
 // AuthorizeGateway returns a function that accepts the S3 gateways of these trust domains, and no other
 // identity.

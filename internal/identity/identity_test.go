@@ -351,7 +351,7 @@ func TestSourceUsesOnlyItsOwnID(t *testing.T) {
 					t.Fatalf("with the entries %v it is %s", step.entries, got)
 				}
 			}
-			if err := s.Check(s.Expiry()); err == nil || !strings.Contains(err.Error(), "ended") {
+			if err := s.Check(s.Expiry()); err == nil || !strings.Contains(err.Error(), "expired") {
 				t.Errorf("after the end of the SVID: %v", err)
 			}
 		})

@@ -106,7 +106,7 @@ func Open(ctx context.Context, o Options) (*Source, error) {
 	if reason == "" {
 		reason = "no answer"
 	}
-	return nil, fmt.Errorf("identity: %w: nothing usable from %s (%s) within %s: %s; %s",
+	return nil, fmt.Errorf("identity: %w: no usable SVID from %s (%s) within %s: %s; %s",
 		ErrUnavailable, addr, origin, timeout, reason, socketHint(addr))
 }
 
@@ -133,9 +133,9 @@ func socketHint(addr string) string {
 		case errors.Is(err, os.ErrNotExist):
 			return "there is no such socket: start the SPIRE agent, or set " + SocketEnv
 		case errors.Is(err, os.ErrPermission):
-			return "this user may not reach the socket: check the permissions of its directory"
+			return "this user may not access the socket: check the permissions of its directory"
 		case err == nil && info.Mode()&os.ModeSocket == 0:
-			return "that is not a socket: check " + SocketEnv
+			return "that path is not a socket: check " + SocketEnv
 		}
 	}
 	return "check that the SPIRE agent runs and has an entry for this process"
@@ -189,9 +189,9 @@ func (s *Source) Check(now time.Time) error {
 	problem, refusal := s.agent.lastErrors()
 	if end := s.Expiry(); !now.Before(end) {
 		if problem == "" {
-			problem = "the agent sent no new one"
+			problem = "the SPIFFE agent sent no new one"
 		}
-		return fmt.Errorf("the SVID ended at %s: %s", end.UTC().Format(time.RFC3339), problem)
+		return fmt.Errorf("the SVID expired at %s: %s", end.UTC().Format(time.RFC3339), problem)
 	}
 	return refusal
 }

@@ -74,7 +74,7 @@ func TestChoiceOfTheSocket(t *testing.T) {
 		}
 	}
 	_, err := identity.Open(t.Context(), identity.Options{Socket: os.DevNull, Timeout: 1})
-	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "that is not a socket") {
+	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "that path is not a socket") {
 		t.Error(err)
 	}
 }

@@ -18,7 +18,7 @@ var (
 	ErrAnonymous = errors.New("identity: the connection carries no SPIFFE identity")
 	// ErrExpired means that the peer's SVID is outside its validity period. It usually ended after
 	// the connection was made.
-	ErrExpired = errors.New("identity: the peer's SVID is outside its validity period; it must connect anew")
+	ErrExpired = errors.New("identity: the peer's SVID is outside its validity period; it must reconnect")
 )
 
 // Server returns the configuration of a listener that demands a client SVID. It admits the
@@ -55,7 +55,7 @@ func (s *Source) Client(authorize func(spiffeid.ID) error, alpn ...string) *tls.
 }
 
 // ErrNotNexus means that an identity is not a Nexus peer of a trusted domain.
-var ErrNotNexus = errors.New("it is not a Nexus peer of a trusted domain")
+var ErrNotNexus = errors.New("the identity is not a Nexus peer of a trusted domain")
 
 // AuthorizeNexus returns a function that accepts the AuthorizeNexus peers of these trust domains, and no other
 // identity.
@@ -91,7 +91,7 @@ func (s *Source) newConnectionVerifier(authorize func(spiffeid.ID) error) func(t
 			return fmt.Errorf("identity: peer refused: its SPIFFE id is longer than %d bytes", maxIDBytes)
 		}
 		if authorize == nil {
-			return fmt.Errorf("identity: peer %s refused: no identity is authorised here", id)
+			return fmt.Errorf("identity: peer %s refused: no identity is authorized here", id)
 		}
 		if err := authorize(id); err != nil {
 			return fmt.Errorf("identity: peer %s refused: %w", id, err)

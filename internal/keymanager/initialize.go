@@ -14,7 +14,7 @@ import (
 // Initialize creates the root key of a new cluster.
 func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	if !c.replica.View().IsBootstrapped() {
-		return secret.Errorf(secret.CodeUnavailable, "the cluster is still being formed: all peers must be up for that")
+		return secret.Errorf(secret.CodeUnavailable, "the cluster is still forming: all peers must be running")
 	}
 	keepers := c.keepers.sealKeepers()
 	if q.Shares == 0 {
@@ -24,7 +24,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 		q.Threshold = q.Shares/2 + 1
 	}
 	if q.Shares != len(keepers) {
-		return secret.Invalid("shares", "their number must be that of the Keepers that this peer knows")
+		return secret.Invalid("shares", "the number of shares must equal the number of Keepers configured on this peer")
 	}
 	if !q.NewCluster {
 		if err := c.cfg.CheckInitAllowed(ctx); err != nil {
@@ -37,7 +37,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	}
 	// The cluster is initialised now, even if this peer cannot serve yet.
 	if err := c.startServing(ctx); err != nil {
-		c.log.Warn("initialised, but this peer does not serve yet; it is tried again", "error", err)
+		c.log.Warn("initialized the cluster, but this peer is not serving yet; retrying", "error", err)
 	}
 	return nil
 }
@@ -47,9 +47,9 @@ func initializeError(err error) error {
 	isForeign := func(r seal.KeeperReport) bool { return r.Health == seal.HealthForeign }
 	switch {
 	case errors.Is(err, seal.ErrAlreadyInitialized):
-		return &secret.Error{Code: secret.CodeConflict, Message: "the cluster has its root key already; nothing was changed", Cause: err}
+		return &secret.Error{Code: secret.CodeConflict, Message: "the cluster already has a root key; nothing was changed", Cause: err}
 	case errors.Is(err, seal.ErrSuperseded):
-		return &secret.Error{Code: secret.CodeConflict, Message: "another initialisation overtook this one; see 'spikectl status'", Cause: err}
+		return &secret.Error{Code: secret.CodeConflict, Message: "another initialization finished first; see 'spikectl status'", Cause: err}
 	case errors.Is(err, seal.ErrInvalidShareSet):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares and threshold", Message: err.Error()}
 	case errors.As(err, &placement) && slices.ContainsFunc(placement.Reports, isForeign):

@@ -177,7 +177,7 @@ func (k *keeperMonitor) updateTooFewAlarm(l *healthCheck) {
 		k.log.Warn("alarm", "kind", alarmTooFewKeepers, "detail", describeTooFewKeepers(l))
 	case !few && !k.tooFewSince.IsZero():
 		k.tooFewSince = time.Time{}
-		k.log.Info("the alarm is over", "kind", alarmTooFewKeepers, "good", l.healthyCount(), "threshold", l.shareSet.Threshold)
+		k.log.Info("alarm cleared", "kind", alarmTooFewKeepers, "good", l.healthyCount(), "threshold", l.shareSet.Threshold)
 	}
 }
 
@@ -191,13 +191,13 @@ func describeTooFewKeepers(l *healthCheck) string {
 	text := fmt.Sprintf("%d of %d Keepers are good and %d are needed: ", good, l.shareSet.Shares, t)
 	switch {
 	case good < t && l.wasSealed(): // restarted Keepers are empty, and this peer cannot refill them
-		text += "a peer that has its keys fills Keepers that are empty; when no peer has, only recovery shares open the cluster ('spikectl operator restore FILE --identity KEY')"
+		text += "an unsealed peer refills empty Keepers; if no peer is unsealed, only recovery shares can unseal the cluster ('spikectl operator restore FILE --identity KEY')"
 	case good < t:
-		text += "a peer that restarts stays sealed; restart none, and bring Keepers back ('spikectl keeper list')"
+		text += "a peer that restarts stays sealed; do not restart any peer, and bring the Keepers back ('spikectl keeper list')"
 	case t == l.shareSet.Shares:
-		text += "every share is needed, so the loss of any Keeper keeps peers that restart sealed, always; only more shares than the threshold end this alarm"
+		text += "every share is needed, so restarted peers stay sealed if any Keeper is lost; to clear this alarm, use more shares than the threshold"
 	default:
-		text += "with one less, a peer that restarts stays sealed; bring the others back ('spikectl keeper list')"
+		text += "if one more fails, a peer that restarts stays sealed; bring the other Keepers back ('spikectl keeper list')"
 	}
 	return text
 }
@@ -291,15 +291,15 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 	l, err := c.keepers.checkSince(ctx, since)
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
-		return answer, secret.Errorf(secret.CodeUnavailable, "the cluster has no root key yet, and the Keepers no shares")
+		return answer, secret.Errorf(secret.CodeUnavailable, "the cluster has no root key yet, so the Keepers have no shares")
 	case err != nil && ctx.Err() != nil:
-		return answer, secret.Errorf(secret.CodeUnavailable, "the Keepers were not all asked in time")
+		return answer, secret.Errorf(secret.CodeUnavailable, "timed out checking the Keepers")
 	case err != nil:
 		return answer, err
 	case prove && l.wasSealed():
 		return answer, sealedCannotVerifyError()
 	case prove && !l.canVerifyProofs():
-		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify proofs before it has the root key of the last rekey; ask again, or ask another peer")
+		return answer, secret.Errorf(secret.CodeUnavailable, "this peer cannot verify the Keepers' shares until it has the root key of the last rekey; retry, or use another peer")
 	}
 	answer = types.KeepersResponse{ShareSet: hex.EncodeToString(l.shareSet.ID[:]), Shares: l.shareSet.Shares, Threshold: l.shareSet.Threshold, Verified: seal.CountHealthy(l.reports),
 		Keepers: make([]types.KeeperInfo, len(l.reports))}
@@ -313,7 +313,7 @@ func (c *Manager) ListKeepers(ctx context.Context, prove bool) (answer types.Kee
 }
 
 func sealedCannotVerifyError() error {
-	return secret.Errorf(secret.CodeSealed, "only an unsealed peer can tell a right proof from a wrong one, and this one has no keys: ask another")
+	return secret.Errorf(secret.CodeSealed, "this peer is sealed and cannot verify the Keepers' shares: use an unsealed peer")
 }
 
 // fetchStatuses asks the Keepers that answered a check for their status. It asks once for each check,

@@ -60,7 +60,7 @@ func TestPeerBehindARekeyWarnsOfRestarts(t *testing.T) {
 	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID(), Force: true}); err != nil {
 		t.Fatal(err)
 	}
-	if len(alarms) != 1 || !strings.Contains(alarms[0].Detail, "restart none") {
+	if len(alarms) != 1 || !strings.Contains(alarms[0].Detail, "do not restart any peer") {
 		t.Errorf("%+v", alarms)
 	}
 }

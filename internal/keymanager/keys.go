@@ -40,8 +40,8 @@ func (c *Manager) CheckKeyChangeAllowed() error {
 		return nil
 	}
 	return &secret.Error{Code: secret.CodeConflict, Subject: "keyring", Reason: "rekey_unfinished",
-		Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key from the Keepers first, or would be sealed by this; " +
-			"nothing was changed: see the peer's reason in 'spikectl status --format json', and ask again when the peer has the key or is sealed"}
+		Message: "after the rekey " + strings.Join(late, ", ") + " must get the new root key from the Keepers first, or this request would seal it; " +
+			"nothing was changed: see the peer's reason in 'spikectl status --format json', and retry when the peer has the key or is sealed"}
 }
 
 // PruneKeys permanently deletes archived keys.

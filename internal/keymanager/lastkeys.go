@@ -50,7 +50,7 @@ func (c *Manager) CheckPromotable(id string) error {
 		return nil
 	}
 	return &secret.Error{Code: secret.CodeConflict, Subject: "members", Reason: types.ReasonNotCaughtUp,
-		Message: id + " does not have its keys yet, which it gets from the Keepers within seconds; if it does not, 'spikectl status' says why"}
+		Message: id + " is still sealed, and normally unseals from the Keepers within seconds; if it does not, 'spikectl status' shows why"}
 }
 
 // describeKeyLossRisk returns the reason why the cluster could not be unsealed again after some peers have
@@ -89,8 +89,8 @@ func (c *Manager) describeKeyLossRisk(ctx context.Context, st seal.State, leaves
 	if proven.Good >= st.Committed.Threshold {
 		return ""
 	}
-	return fmt.Sprintf("no peer would have its keys afterwards, and nothing would open the cluster again: %d of %d Keepers prove their shares now and %d are needed (%s), "+
-		"and no recovery shares of the present share set were written", proven.Good, st.Committed.Shares, st.Committed.Threshold, proven.Faults)
+	return fmt.Sprintf("no peer would stay unsealed, and the cluster could not be unsealed again: %d of %d Keepers prove their shares now and %d are needed (%s), "+
+		"and no recovery shares of the current share set were written", proven.Good, st.Committed.Shares, st.Committed.Threshold, proven.Faults)
 }
 
 // proofSummary is the result of asking the Keepers to prove their shares.
@@ -118,7 +118,7 @@ func (c *Manager) collectProofs(ctx context.Context, holders []MemberKeyStatus, 
 			return p
 		}
 	}
-	return proofSummary{Faults: "no peer with keys answers, which could tell"}
+	return proofSummary{Faults: "no unsealed peer responded to verify the shares"}
 }
 
 func (c *Manager) handleProve(ctx context.Context, set [16]byte) (proofSummary, error) {
@@ -126,7 +126,7 @@ func (c *Manager) handleProve(ctx context.Context, set [16]byte) (proofSummary, 
 	case err != nil:
 		return proofSummary{Faults: err.Error()}, nil
 	case !l.canVerifyProofs() || l.shareSet.ID != set:
-		return proofSummary{Faults: "the keys changed in this moment"}, nil
+		return proofSummary{Faults: "the keys changed during the check"}, nil
 	default:
 		return proofSummary{seal.CountHealthy(l.reports), seal.DescribeFaults(l.reports)}, nil
 	}
@@ -141,7 +141,7 @@ func (c *Manager) WarnIfLastUnsealed(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 	if lost := c.describeKeyLossRisk(ctx, replica.SealState(c.replica.View()), func(id string) bool { return id == c.cfg.PeerID }); lost != "" {
-		c.log.Error("the last peer with keys stops; keep every Keeper that still runs running", "lost", lost)
+		c.log.Error("the last unsealed peer is stopping; do not stop or restart any Keeper", "lost", lost)
 	}
 }
 
@@ -153,7 +153,7 @@ func RecoveryAlarm(st seal.State) []types.Alarm {
 	if st.Committed == nil || st.RecoveryWritten {
 		return nil
 	}
-	detail := "no recovery shares of the present share set were written: when the Keepers restart while no peer has its keys, all secrets are lost; "
+	detail := "no recovery shares of the current share set were written: if the Keepers restart while no peer is unsealed, all secrets are lost; "
 	if st.Sealed {
 		detail += "so restart no Keeper until 'spikectl operator unseal', and then run 'spikectl operator recover --recipients-file FILE'"
 	} else {

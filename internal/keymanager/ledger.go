@@ -88,5 +88,5 @@ func resultError(result *fsmpb.Result) error {
 	case fsmpb.Code_CONFLICT, fsmpb.Code_SUPERSEDED:
 		return seal.ErrSuperseded
 	}
-	return fmt.Errorf("the state machine refused it: %s %s", result.Code, result.Reason)
+	return fmt.Errorf("the state machine rejected the command: %s %s", result.Code, result.Reason)
 }

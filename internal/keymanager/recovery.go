@@ -27,7 +27,7 @@ func (c *Manager) RecoveryShares(ctx context.Context) ([]seal.RecoveryShare, err
 	}
 	// Read the settings after the read index, so that a recent change counts.
 	if !c.replica.View().Settings().WireRecovery {
-		return nil, secret.Errorf(secret.CodeDenied, "this cluster does not give out plaintext recovery shares")
+		return nil, secret.Errorf(secret.CodeDenied, "plaintext recovery shares are disabled in this cluster")
 	}
 	shares, err := c.seal.RecoveryShares(st)
 	return shares, replica.TranslateKeyringError(err)
@@ -40,7 +40,7 @@ func (c *Manager) readInitializedState(ctx context.Context) (seal.State, error) 
 	case err != nil:
 		err = replica.WrapUnavailable(err)
 	case st.Committed == nil:
-		err = secret.Errorf(secret.CodeUnavailable, "the cluster was never initialised; it has no shares to give")
+		err = secret.Errorf(secret.CodeUnavailable, "the cluster was never initialized; it has no shares to give")
 	}
 	return st, err
 }
@@ -65,11 +65,11 @@ func (c *Manager) RecoveryFiles(ctx context.Context, q types.RecoverRequest) (an
 	for _, n := range held {
 		if n >= st.Committed.Threshold && st.Committed.Threshold > 1 && !q.OneHolder {
 			return answer, &secret.Error{Code: secret.CodeInvalid, Subject: "recipients", Reason: "one_holder",
-				Message: fmt.Sprintf("one of them would hold %d of %d shares, and %d are enough for the root key; name more recipients, or allow one holder (--one-holder)", n, st.Committed.Shares, st.Committed.Threshold)}
+				Message: fmt.Sprintf("one recipient would hold %d of %d shares, and %d are enough for the root key; add more recipients, or allow one holder (--one-holder)", n, st.Committed.Shares, st.Committed.Threshold)}
 		}
 	}
 	if len(recipients) > st.Committed.Shares {
-		return answer, secret.Invalid("recipients", fmt.Sprintf("there are %d shares, and more recipients than that", st.Committed.Shares))
+		return answer, secret.Invalid("recipients", fmt.Sprintf("there are more recipients than the %d shares", st.Committed.Shares))
 	}
 	shares, err := c.seal.RecoveryShares(st)
 	if err != nil {
@@ -104,9 +104,9 @@ func (c *Manager) MarkRecoveryWritten(ctx context.Context, q types.RecoveryWritt
 	case err != nil:
 		return replica.WrapUnavailable(err)
 	case result.Code == fsmpb.Code_SUPERSEDED:
-		return &secret.Error{Code: secret.CodeConflict, Reason: "superseded", Message: "the shares are of another share set than the cluster's: a rekey came first, and they no longer open the cluster; write new ones"}
+		return &secret.Error{Code: secret.CodeConflict, Reason: "superseded", Message: "these recovery shares belong to an older share set: after a rekey they no longer unseal the cluster; write new ones"}
 	case result.Code != fsmpb.Code_OK:
-		return secret.Errorf(secret.CodeInternal, "the state machine refused it: %s", result.Code)
+		return secret.Errorf(secret.CodeInternal, "the state machine rejected the command: %s", result.Code)
 	}
 	return nil
 }
@@ -139,9 +139,9 @@ func ValidateShare(st seal.State, share types.SubmitShareRequest) error {
 	case st.Sealed:
 		return invalidShareError("operator_sealed", "an operator sealed the cluster; 'spikectl operator unseal' first, then give the shares if the Keepers have none")
 	case len(share.Cluster) > 0 && !bytes.Equal(share.Cluster, st.Cluster.ID[:]):
-		return invalidShareError("share_foreign_cluster", fmt.Sprintf("it is of the cluster %x, and this is %x", share.Cluster, st.Cluster.ID))
+		return invalidShareError("share_foreign_cluster", fmt.Sprintf("the share belongs to cluster %x, but this is cluster %x", share.Cluster, st.Cluster.ID))
 	case len(share.Set) > 0 && !bytes.Equal(share.Set, st.Committed.ID[:]):
-		return invalidShareError("share_foreign", fmt.Sprintf("it is of the share set %x, and the present one is %x: a rekey ended the older ones, or is not finished", share.Set, st.Committed.ID))
+		return invalidShareError("share_foreign", fmt.Sprintf("the share belongs to share set %x, but the current one is %x: a rekey replaced that set, or has not finished", share.Set, st.Committed.ID))
 	}
 	return nil
 }
@@ -170,7 +170,7 @@ func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShare
 	case !c.seal.IsSealed():
 		return answer, invalidShareError("not_sealed", "the cluster is unsealed; there is nothing to restore")
 	case c.peerSealed.Load():
-		return answer, invalidShareError("leader_sealed", "an operator sealed the peer that leads, which collects the shares: 'spikectl operator unseal --peer "+c.cfg.PeerID+"', or have another lead with 'spikectl cluster transfer'")
+		return answer, invalidShareError("leader_sealed", "an operator sealed the leader, which collects the shares: run 'spikectl operator unseal --peer "+c.cfg.PeerID+"', or move leadership with 'spikectl cluster transfer'")
 	}
 	if answer, err = c.CollectShare(st, share); err != nil {
 		return answer, err
@@ -179,7 +179,7 @@ func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShare
 	// were dropped.
 	if c.peerSealed.Load() || c.replica.View().Seal().Sealed || !c.replica.IsLeader() {
 		c.shareCollector.Close()
-		return types.SubmitShareResponse{}, invalidShareError("sealed_or_deposed", "the cluster or its leader was sealed, or another leads, in this moment; see 'spikectl status' and give the shares again")
+		return types.SubmitShareResponse{}, invalidShareError("sealed_or_deposed", "the cluster or its leader was sealed, or the leader changed, during this request; see 'spikectl status' and give the shares again")
 	}
 	if answer.Remaining > 0 {
 		return answer, nil
@@ -194,7 +194,7 @@ func (c *Manager) handleSubmitShare(ctx context.Context, share types.SubmitShare
 		return answer, err
 	}
 	if _, err := c.seal.Refill(ctx, st, c.keepers.sealKeepers()); err != nil {
-		c.log.Warn("the Keepers could not all be refilled after the restore; it is tried again", "error", err)
+		c.log.Warn("failed to give all Keepers their shares after the restore; retrying", "error", err)
 	}
 	c.triggerUnsealOnPeers()
 	answer.Restored = true
@@ -225,15 +225,15 @@ func invalidShareError(reason, message string) error {
 func ShareError(err error) error {
 	switch {
 	case errors.Is(err, seal.ErrNotInitialized):
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster was never initialised; there is nothing to restore"}
+		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster was never initialized; there is nothing to restore"}
 	case errors.Is(err, seal.ErrDuplicateShare):
-		return invalidShareError("share_given_already", "the share of this index was given already")
+		return invalidShareError("share_given_already", "the share with this index was already submitted")
 	case errors.Is(err, seal.ErrShareIndex):
 		return invalidShareError("share_index_unknown", "no share has this index")
 	case errors.Is(err, seal.ErrForeignShare):
-		return invalidShareError("share_foreign", "it belongs to another share set")
+		return invalidShareError("share_foreign", "the share belongs to another share set")
 	case errors.Is(err, seal.ErrWrongShare):
-		return invalidShareError("share_wrong", "it is not the share of this index; it was refused and the others still count")
+		return invalidShareError("share_wrong", "the share does not match its index and was rejected; the shares submitted earlier still count")
 	}
 	return err
 }

@@ -27,7 +27,7 @@ const (
 	maxBatchBytes   = 256 << 10
 )
 
-var errNotLeader = errors.New("this peer does not lead any more")
+var errNotLeader = errors.New("this peer is no longer the leader")
 
 // reencryptStaleRecords finds all records under a retired data key and encrypts them again under the current one.
 // When there are none left, it archives the retired keys. No write can add such a record: it names
@@ -72,7 +72,7 @@ func (c *Manager) reencryptStaleRecords() error {
 			return err
 		}
 		if b.reencryptedCount > 0 {
-			c.log.Info("records were sealed anew", "records", b.reencryptedCount, "found", b.staleCount, "damaged", b.damagedCount)
+			c.log.Info("re-encrypted records with the current data key", "records", b.reencryptedCount, "found", b.staleCount, "damaged", b.damagedCount)
 		}
 		return nil
 	case !c.replica.IsLeader():
@@ -175,7 +175,7 @@ func (b *reencryptBatch) flush() error {
 	case err != nil:
 		return err
 	case result.Code != fsmpb.Code_OK:
-		return fmt.Errorf("the state machine refused it: %s", result.Code)
+		return fmt.Errorf("the state machine rejected the command: %s", result.Code)
 	}
 	failpoint.Hit(failpoint.NodeResealAfter)
 	b.reencryptedCount += int(result.Resealed)

@@ -50,7 +50,7 @@ func (c *Manager) runKeeperRefill() {
 			}
 		}
 		if err != nil && c.ctx.Err() == nil {
-			c.log.Warn("the Keepers could not be looked after", "error", err)
+			c.log.Warn("failed to check or refill the Keepers", "error", err)
 		}
 	}
 }
@@ -86,7 +86,7 @@ func (c *Manager) refillKeepers() error {
 	c.keepers.setLastRefillCheck(l)
 	for _, r := range l.reports {
 		if r.Refilled {
-			c.log.Info("a Keeper was given its share again", "keeper", r.Name)
+			c.log.Info("restored a Keeper's share", "keeper", r.Name)
 		}
 	}
 	return nil

@@ -54,11 +54,11 @@ func (c *Manager) Rekey(ctx context.Context, r types.RekeyRequest) error {
 	}
 	// The rekey is committed now, even if this peer cannot finish its own part yet.
 	if err := c.startServing(ctx); err != nil {
-		c.log.Warn("rekeyed, but this peer has not the new root key yet; it is tried again", "error", err)
+		c.log.Warn("the rekey is committed, but this peer does not have the new root key yet; retrying", "error", err)
 	}
 	if again {
 		if _, err := c.seal.Refill(ctx, replica.SealState(c.replica.View()), c.keepers.sealKeepers()); err != nil {
-			c.log.Info("the Keepers were not refilled after a rekey; the next round does it", "reason", err)
+			c.log.Info("failed to give the Keepers their shares after the rekey; retrying", "reason", err)
 		}
 	}
 	c.TriggerUnseal()
@@ -71,7 +71,7 @@ func (c *Manager) CancelRekey(ctx context.Context) (answer types.CancelRekeyResp
 	switch {
 	case errors.Is(err, seal.ErrSuperseded):
 		return answer, &secret.Error{Code: secret.CodeConflict, Subject: "share set", Reason: "share_set_moved", Cause: err,
-			Message: "it was committed, or another one begun, in this moment; see 'spikectl key status'"}
+			Message: "the pending rekey was just committed, or another one was started; see 'spikectl key status'"}
 	case err != nil:
 		return answer, replica.WrapUnavailable(err)
 	case set != [16]byte{}:
@@ -91,7 +91,7 @@ func (c *Manager) keepersByName(names []string) ([]seal.Keeper, error) {
 	for _, name := range names {
 		at := slices.IndexFunc(known, func(k seal.Keeper) bool { return k.Name() == name })
 		if at < 0 {
-			return nil, secret.Invalid("keepers", fmt.Sprintf("%s knows no Keeper %q; put it into --keepers of every peer, restart them one by one, and ask again", c.cfg.PeerID, name))
+			return nil, secret.Invalid("keepers", fmt.Sprintf("peer %s has no Keeper %q configured; add it to --keepers of every peer, restart them one by one, and retry", c.cfg.PeerID, name))
 		}
 		list = append(list, known[at])
 	}
@@ -107,13 +107,13 @@ func (c *Manager) checkPeersKnowKeepers(keepers []seal.Keeper, force bool) error
 	for _, p := range c.cfg.Members.KeyStatuses() {
 		if p.IsUnreachable || p.IsForming {
 			if !force {
-				return conflict("peer_unreachable", p.ID+" does not say which Keepers it knows; start it; or, if it is permanently lost, remove it, or say --force")
+				return conflict("peer_unreachable", p.ID+" did not report its Keepers; start it, or, if it is permanently lost, remove it or pass --force")
 			}
 			continue
 		}
 		for _, k := range keepers {
 			if !slices.Contains(p.Keepers, k.Name()) {
-				return conflict("keeper_unknown", fmt.Sprintf("%s knows no Keeper %q; put it into its --keepers, restart it, and ask again", p.ID, k.Name()))
+				return conflict("keeper_unknown", fmt.Sprintf("peer %s has no Keeper %q configured; add it to that peer's --keepers, restart the peer, and retry", p.ID, k.Name()))
 			}
 		}
 	}
@@ -131,9 +131,9 @@ func rekeyError(err error) error {
 	case errors.Is(err, seal.ErrInvalidShareSet):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "shares, threshold and keepers", Message: err.Error(), Cause: err}
 	case errors.Is(err, seal.ErrOperatorSealed):
-		return conflict("sealed_by_operator", "an operator sealed the cluster, or restored it just now; nothing was changed: unseal it if it is sealed, and ask again")
+		return conflict("sealed_by_operator", "an operator sealed the cluster, or restored it just now; nothing was changed: unseal it if it is sealed, and retry")
 	case errors.Is(err, seal.ErrSuperseded):
-		return conflict("superseded", "this rekey was cancelled, or another one came first; see 'spikectl key status'")
+		return conflict("superseded", "this rekey was canceled, or another one came first; see 'spikectl key status'")
 	case errors.Is(err, seal.ErrRekeyRolledBack):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: err.Error(), Cause: err}
 	}

@@ -57,10 +57,10 @@ func (c *Manager) updateRosterAlarm(differences []string) {
 	lasting := slices.DeleteFunc(slices.Sorted(maps.Keys(checks)), func(d string) bool { return checks[d] < rosterMismatchThreshold })
 	was := a.detail
 	if a.detail = ""; len(lasting) > 0 {
-		advice := "A Nexus identity that is no member may have written to the Keeper, whose log names it. Delete its " +
+		advice := "A Nexus identity that is not a cluster member may have written to the Keeper; the Keeper's log names it. Delete its " +
 			"SPIRE entry, restart one such Keeper at a time while a peer is unsealed, and run 'spikectl key rekey'"
 		if rehearsal.IsIncarnation(c.cfg.Incarnation()) {
-			advice = "This rehearsal may be using the Keepers of production. Leave those alone, and give it its own"
+			advice = "This rehearsal may be using the Keepers of production. Do not change those, and give the rehearsal its own Keepers"
 		}
 		a.detail = strings.Join(lasting, "; ") + ". " + advice
 	}
@@ -69,7 +69,7 @@ func (c *Manager) updateRosterAlarm(differences []string) {
 		a.since = c.now()
 		c.log.Warn("alarm", "kind", AlarmRosterMismatch, "detail", a.detail)
 	case was != "" && a.detail == "":
-		c.log.Info("the alarm is over", "kind", AlarmRosterMismatch)
+		c.log.Info("alarm cleared", "kind", AlarmRosterMismatch)
 	}
 }
 

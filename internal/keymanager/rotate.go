@@ -45,14 +45,14 @@ func (c *Manager) runKeyRotation() {
 		if c.cfg.KeyMaxAge > 0 && time.Since(looked) >= keyAgeCheckInterval {
 			looked = time.Now()
 			if err := c.rotateOldKeys(); err != nil {
-				c.log.Warn("keys that are too old could not be rotated; it is tried again", "error", err)
+				c.log.Warn("failed to rotate keys older than --key-max-age; retrying", "error", err)
 			}
 		}
 		if err := c.RotateInheritedKeys(&inherited); err != nil {
-			c.log.Warn("the keys of the previous root key could not be rotated; it is tried again", "error", err)
+			c.log.Warn("failed to rotate the keys created under the previous root key; retrying", "error", err)
 		}
 		if err := c.reencryptStaleRecords(); err != nil {
-			c.log.Info("sealing records anew was interrupted; it goes on", "reason", err)
+			c.log.Info("re-encryption of records was interrupted; retrying", "reason", err)
 		}
 	}
 }
@@ -133,12 +133,12 @@ func (c *Manager) RotateInheritedKeys(w *InheritedKeyWait) error {
 		return nil
 	// After this leader has dropped its keys, a peer with keys takes over.
 	case behind:
-		c.log.Warn("this leader has not got the new root key in time; it is sealed until it does, so that another can rotate the keys of the previous root key")
+		c.log.Warn("the leader did not get the new root key in time; sealing it until it does, so that another peer can rotate the old keys")
 		c.dropKeys()
 		c.TriggerUnseal()
 		return nil
 	case len(late) > 0:
-		c.log.Warn("some peers have not got the new root key in time; they are sealed until they do", "peers", late)
+		c.log.Warn("some peers did not get the new root key in time; they stay sealed until they do", "peers", late)
 	}
 	var names []string
 	for _, p := range seal.RotatablePurposes {

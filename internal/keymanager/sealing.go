@@ -43,7 +43,7 @@ func (c *Manager) CheckPeerNotSealed() error {
 // peerSealedError returns the error that explains why a sealed peer has no keys, with the command
 // that unseals it.
 func (c *Manager) peerSealedError() error {
-	return fmt.Errorf("an operator sealed this peer; 'spikectl operator unseal --peer %s' lets it have its keys", c.cfg.PeerID)
+	return fmt.Errorf("an operator sealed this peer; unseal it with 'spikectl operator unseal --peer %s'", c.cfg.PeerID)
 }
 
 // SetSealed seals or unseals the cluster, or one peer. It does nothing if that is already so.
@@ -52,7 +52,7 @@ func (c *Manager) peerSealedError() error {
 func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealRequest) error {
 	if q.Peer != "" {
 		return rpc.CallNoResult(ctx, c.cfg.Transport, q.Peer, rpcSeal, sealRequest{Sealed: sealed, Force: q.Force},
-			"nothing was changed there, as far as can be known; stop the process to be sure that it has no keys")
+			"its seal state is probably unchanged; stop the process to be sure that it has no keys")
 	}
 	for {
 		st, err := c.ledger().State(ctx)
@@ -60,7 +60,7 @@ func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 		case err != nil:
 			return replica.WrapUnavailable(err)
 		case st.Committed == nil:
-			return &secret.Error{Code: secret.CodeConflict, Message: "the cluster was never initialised: it has no keys to seal", Reason: "not_initialised"}
+			return &secret.Error{Code: secret.CodeConflict, Message: "the cluster was never initialized: it has no keys to seal", Reason: "not_initialised"}
 		case st.Sealed == sealed:
 			return nil
 		}
@@ -82,11 +82,11 @@ func (c *Manager) SetSealed(ctx context.Context, sealed bool, q types.SealReques
 			return replica.WrapUnavailable(err)
 		case result.Code == fsmpb.Code_OK:
 			failpoint.Hit(after)
-			c.log.Info("an operator changed the seal of the cluster", "sealed", sealed)
+			c.log.Info("an operator sealed or unsealed the cluster", "sealed", sealed)
 			return nil
 		// A conflict means that another request came first, so read the state again.
 		case result.Code != fsmpb.Code_CONFLICT:
-			return secret.Errorf(secret.CodeInternal, "the state machine refused it: %s", result.Code)
+			return secret.Errorf(secret.CodeInternal, "the state machine rejected the command: %s", result.Code)
 		}
 	}
 }
@@ -114,14 +114,14 @@ func (c *Manager) handleSeal(ctx context.Context, call sealRequest) (done struct
 		}
 	}
 	if err := setMarkerFile(filepath.Join(c.cfg.DataDir, sealMarkerFile), on); err != nil {
-		c.log.Error("the mark of a sealed peer could not be changed", "error", err)
-		return done, secret.Errorf(secret.CodeUnavailable, "the peer's disk did not take the mark that it is sealed, or is not any more; look at its log")
+		c.log.Error("failed to update this peer's seal marker file", "error", err)
+		return done, secret.Errorf(secret.CodeUnavailable, "the peer failed to save its seal state to disk; see its log")
 	}
 	c.peerSealed.Store(on)
 	if on {
 		c.dropKeys()
 	}
-	c.log.Info("an operator changed the seal of this peer", "sealed", on)
+	c.log.Info("an operator sealed or unsealed this peer", "sealed", on)
 	c.TriggerUnseal()
 	return done, nil
 }
@@ -141,7 +141,7 @@ func (c *Manager) loadSealMarker() error {
 	case err == nil:
 		c.peerSealed.Store(true)
 	case !errors.Is(err, os.ErrNotExist):
-		return fmt.Errorf("whether an operator sealed this peer cannot be known: %w", err)
+		return fmt.Errorf("failed to read this peer's seal marker file: %w", err)
 	}
 	return nil
 }

@@ -27,7 +27,7 @@ func (c *Manager) syncKeyring() error {
 	err := c.seal.ReloadKeyring(replica.SealState(c.replica.View()))
 	c.keyringMu.Unlock()
 	if err != nil {
-		c.log.Warn("the keys here do not open the cluster's new keyring; they are dropped", "error", err)
+		c.log.Warn("this peer's root key cannot decrypt the cluster's new keyring; sealing until it gets the new key", "error", err)
 		c.dropKeys()
 	}
 	return err
@@ -68,10 +68,10 @@ func (c *Manager) recordUnsealResult(err error) {
 	}
 	reason, sealed := secret.InternalCause(err).Error(), c.store.Sealed()
 	if !sealed { // mostly after a rekey: the keys are the same, under another root key
-		reason = "it serves with the keys that it has, and could not get newer ones: " + reason
+		reason = "this peer serves with its current keys, but failed to get newer ones: " + reason
 	}
 	if c.setMissingKeysReason(reason) {
-		c.log.Warn("this peer lacks keys that it should have; retrying", "sealed", sealed, "reason", reason)
+		c.log.Warn("failed to get this peer's keys; retrying", "sealed", sealed, "reason", reason)
 	}
 }
 
@@ -137,7 +137,7 @@ func (c *Manager) UnsealFromArchive(ctx context.Context, st seal.State) error {
 		given = few.Good
 	}
 	if _, err = c.seal.Unseal(ctx, st, c.keepers.sealKeepers()); errors.As(err, &few) {
-		return fmt.Errorf("the Keepers have not the shares that open the archive (%w): bring them back, or give %d recovery shares to this peer, %s, with 'spikectl operator restore FILE --identity KEY' (%d given)",
+		return fmt.Errorf("the Keepers do not have enough shares to open the archive (%w): bring them back, or give %d recovery shares to this peer, %s, with 'spikectl operator restore FILE --identity KEY' (%d given)",
 			err, st.Committed.Threshold, c.cfg.PeerID, given)
 	}
 	return err

@@ -64,7 +64,7 @@ func (s peerTLS) ClientTLS(want string) *tls.Config {
 	return identity.RequireTLS13(s.source.Client(func(id spiffeid.ID) error {
 		name, err := s.peerName(id)
 		if err == nil && name != want {
-			err = fmt.Errorf("this is the peer %q, not %q", name, want)
+			err = fmt.Errorf("connected to peer %q, but expected %q", name, want)
 		}
 		return err
 	}))
@@ -88,7 +88,7 @@ func (s peerTLS) peerName(id spiffeid.ID) (string, error) {
 			}
 		}
 	}
-	return "", errors.New("it is not a Nexus peer, /spike/nexus/<id> of a configured trust domain")
+	return "", errors.New("the identity is not a Nexus peer (/spike/nexus/<id> in a configured trust domain)")
 }
 
 // clusterAdapter is the cluster in the form that the services need: a log, and calls to other
@@ -144,11 +144,11 @@ func translateClusterError(err error) error {
 	case errors.Is(err, cluster.ErrUnknownOutcome):
 		return &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: the change may or may not have been made; read before writing again", Cause: err}
 	case errors.Is(err, cluster.ErrTooLarge):
-		return &secret.Error{Code: secret.CodeTooLarge, Message: "the change is larger than the cluster's log takes", Cause: err}
+		return &secret.Error{Code: secret.CodeTooLarge, Message: "the write exceeds the maximum size of a Raft log entry", Cause: err}
 	case errors.Is(err, cluster.ErrOverloaded):
 		return &secret.Error{Code: secret.CodeOverloaded, Message: "the cluster is overloaded; try again later", Cause: err}
 	case errors.Is(err, cluster.ErrNoLeader), errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the cluster has no leader that this peer can reach; try again", Cause: err}
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer cannot serve now; try again or ask another", Cause: err}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer cannot serve requests now; retry, or use another peer", Cause: err}
 }

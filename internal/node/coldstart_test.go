@@ -146,7 +146,7 @@ func TestSlowColdStartWithShares(t *testing.T) {
 		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL = "file://" + early })
 	}
 	startAll(c)
-	wantColdStartError(t, c, 0, "the Keepers have not the shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
+	wantColdStartError(t, c, 0, "the Keepers do not have enough shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
 	wantColdStartError(t, c, 1, "waiting for nexus-1")
 	keeper := c.Client(nodetest.RolePath("restore"), 0)
 	wrong := shares[0]
@@ -197,7 +197,7 @@ func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 	two := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive.URL, cfg.Archive.RestoreLatest = "file://"+dir, true
 	}})
-	wantColdStartError(t, two, 0, "the Keepers have not the shares")
+	wantColdStartError(t, two, 0, "the Keepers do not have enough shares")
 	keeper := two.Client(nodetest.RolePath("restore"), 0)
 	other := two.Client(nodetest.RolePath("restore"), 1)
 	nodetest.Eventually(t, "another peer names the right one", func() error {
@@ -313,7 +313,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 					}
 				}
 			}
-		}, []string{"does not restore", "snapshot restore"}},
+		}, []string{"cannot be restored", "snapshot restore"}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			at := t.TempDir()
@@ -369,7 +369,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 		t.Fatal(err)
 	}
 	startAll(c)
-	wantColdStartError(t, c, 0, "incarnation 2 could not be claimed")
+	wantColdStartError(t, c, 0, "failed to claim incarnation 2")
 	claim := func(incarnation uint64) {
 		t.Helper()
 		err := openArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})

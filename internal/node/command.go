@@ -28,9 +28,9 @@ func NewApp(stderr io.Writer) *cli.App {
 		Name:    "nexus",
 		Usage:   "one peer of a SPIKE HA secrets cluster",
 		Version: version.Release,
-		Description: fmt.Sprintf("Exit statuses: 0 stopped as asked; %d wrong settings, or it cannot go on (the last line says why);\n"+
-			"%d its data is damaged, another's, or of a newer version: starting it again does not help;\n"+
-			"%d start it again: Raft made no progress (after a minute of running it does that itself), or the disk hung.", ExitFailed, ExitBadData, ExitRestart),
+		Description: fmt.Sprintf("Exit statuses: 0 stopped on request; %d invalid settings or a fatal error (the last log line says why);\n"+
+			"%d the data is damaged, belongs to another peer, or has a newer format: restarting does not help;\n"+
+			"%d restart the peer: Raft made no progress (after a minute of uptime it restarts itself), or the disk hung.", ExitFailed, ExitBadData, ExitRestart),
 		HideHelpCommand: true,
 		Flags:           Flags(),
 		ErrWriter:       stderr,
@@ -65,7 +65,7 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 		return err
 	}
 	for _, pair := range mistyped(os.Environ()) {
-		log.Warn("this environment variable is no setting: is it mistyped?", "variable", pair[0], "setting", pair[1])
+		log.Warn("unknown environment variable: is it mistyped?", "variable", pair[0], "setting", pair[1])
 	}
 	if os.Getenv("GOGC") == "" {
 		// The state stays on the heap for the life of the process. A lower GC target saves a
@@ -73,15 +73,15 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 		debug.SetGCPercent(50)
 	}
 	if _, err := memlimit.Set(); err != nil { // 90 % of the cgroup's limit, unless GOMEMLIMIT is set
-		log.Debug("the garbage collector does not know the memory limit", "error", err)
+		log.Debug("failed to set the garbage collector's memory limit", "error", err)
 	}
 	if err := seal.ProtectProcess(); err != nil {
-		log.Warn("keys in memory are less protected than they could be", "error", err)
+		log.Warn("failed to enable all protections for keys in memory", "error", err)
 	}
 	n, err := Start(ctx, cfg, log)
 	switch {
 	case err != nil && ctx.Err() != nil:
-		log.Info("stopped as asked, before the peer was up", "error", err)
+		log.Info("stopped on request before startup finished", "error", err)
 		return nil
 	case err != nil:
 		return err
@@ -90,7 +90,7 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 	select {
 	case <-ctx.Done():
 	case <-n.Done():
-		err = fmt.Errorf("this peer cannot go on: %w", n.Err())
+		err = fmt.Errorf("this peer stopped after a fatal error: %w", n.Err())
 	}
 	if err == nil {
 		n.PrepareShutdown(context.WithoutCancel(ctx))
@@ -103,6 +103,6 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 	case stopErr := <-stopped:
 		return errors.Join(err, stopErr)
 	case <-time.After(2 * stopTimeout): // a wait for the disk ignores contexts
-		return errors.Join(err, errors.New("this peer did not stop in time and is abandoned; does its disk hang?"))
+		return errors.Join(err, errors.New("timed out waiting for this peer to stop; check whether its disk hangs"))
 	}
 }

@@ -204,19 +204,19 @@ func (c *Config) Validate() error {
 	case "lite", "memory":
 		return c.wrong("backend-store", "a cluster always keeps its state, in the replicated log; for encryption only, use the role /spike/workload/role/lite")
 	default:
-		return c.wrong("backend-store", "it is unknown; leave it unset")
+		return c.wrong("backend-store", "unknown store type; leave it unset")
 	}
 	if err := spiffeid.ValidatePathSegment(c.ID); err != nil {
-		return c.wrong("id", "it cannot be a segment of a SPIFFE id: %w", err)
+		return c.wrong("id", "must be a valid segment of a SPIFFE id: %w", err)
 	}
 	if c.DataDir == "" {
 		return c.wrong("data-dir", "a peer needs a directory of its own")
 	}
 	if c.Audit.ReserveBytes < 0 {
-		return c.wrong("audit-reserve-bytes", "it is negative")
+		return c.wrong("audit-reserve-bytes", "must not be negative")
 	}
 	if c.Audit.ArchiveInterval < time.Second {
-		return c.wrong("audit-archive-every", "it is shorter than 1s")
+		return c.wrong("audit-archive-every", "must be at least 1s")
 	}
 	if c.Audit.Output != "" {
 		if _, err := forward.ParseOutput(c.Audit.Output); err != nil {
@@ -224,28 +224,28 @@ func (c *Config) Validate() error {
 		}
 	}
 	if c.Initial.MaxVersions < 1 || c.Initial.MaxVersions > 1000 {
-		return c.wrong("max-versions", "it is not between 1 and 1000")
+		return c.wrong("max-versions", "must be between 1 and 1000")
 	}
 	if c.Initial.RetryWindow < 1 || c.Initial.RetryWindow > fsm.MaxWindowEntries {
-		return c.wrong("retry-window", "it is not between 1 and %d", fsm.MaxWindowEntries)
+		return c.wrong("retry-window", "must be between 1 and %d", fsm.MaxWindowEntries)
 	}
 	if c.Cluster.Heartbeat < 50*time.Millisecond {
-		return c.wrong("heartbeat", "it is shorter than 50ms")
+		return c.wrong("heartbeat", "must be at least 50ms")
 	}
 	if _, _, err := c.parsePeers(); err != nil {
 		return err
 	}
 	if _, err := path.Match(c.Cluster.AutoJoin, c.ID); err != nil {
-		return c.wrong("auto-join", "it is not a pattern")
+		return c.wrong("auto-join", "must be a valid glob pattern")
 	}
 	if c.Cluster.DeadPeerAfter < 0 {
-		return c.wrong("dead-peer-after", "it is negative")
+		return c.wrong("dead-peer-after", "must not be negative")
 	}
 	if c.Cluster.MinVoters < 1 {
-		return c.wrong("min-voters", "it is less than 1")
+		return c.wrong("min-voters", "must be at least 1")
 	}
 	if c.Keys.MaxAge != 0 && c.Keys.MaxAge < time.Hour {
-		return c.wrong("key-max-age", "it is less than 1h: each rotation writes all records anew")
+		return c.wrong("key-max-age", "must be at least 1h, because each rotation re-encrypts all records")
 	}
 	if c.Archive.URL != "" {
 		if err := backup.ValidateArchiveURL(c.Archive.URL); err != nil {
@@ -256,14 +256,14 @@ func (c *Config) Validate() error {
 		return c.wrong("archive-quorum", "%w", err)
 	}
 	if c.Archive.RestoreLatest && (c.Archive.URL == "" || c.Cluster.Peers == "") {
-		return c.wrong("restore-latest", "it needs --archive, which it restores from, and --peers, which become the cluster: set both, or remove it")
+		return c.wrong("restore-latest", "requires --archive to restore from, and --peers to form the cluster: set both, or remove this setting")
 	}
 	if c.Archive.SnapshotInterval < time.Second {
-		return c.wrong("archive-snapshot-every", "it is shorter than 1s")
+		return c.wrong("archive-snapshot-every", "must be at least 1s")
 	}
 	if c.Cluster.Advertise != "" {
 		if host, port, err := net.SplitHostPort(c.Cluster.Advertise); err != nil || host == "" || port == "" {
-			return c.wrong("advertise", "it is not HOST:PORT")
+			return c.wrong("advertise", "must be HOST:PORT")
 		}
 	}
 	if _, err := logs.New(io.Discard, c.LogLevel); err != nil {
@@ -314,7 +314,7 @@ func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
 // peers. So a cluster can grow while its settings stay the same.
 func (c *Config) parsePeers() (peers, join []cluster.Peer, err error) {
 	if c.Cluster.Peers == "" && c.Cluster.Join == "" {
-		return nil, nil, c.wrong("peers", "name all peers, this one included, the same on each; or set --join to join a cluster")
+		return nil, nil, c.wrong("peers", "list all peers, including this one, identically on each peer; or set --join to join a cluster")
 	}
 	if peers, err = parsePeerList(c.Cluster.Peers); err != nil {
 		return nil, nil, c.wrong("peers", "%w", err)
@@ -362,10 +362,10 @@ func (c *Config) parseKeepers() ([]keeperAddress, error) {
 			name, url = fmt.Sprintf("keeper-%d", i+1), item
 		}
 		if !strings.HasPrefix(url, "https://") || spiffeid.ValidatePathSegment(name) != nil || seen[name] {
-			return nil, c.wrong("keepers", "%q is not NAME=https://HOST:PORT, or its name is there twice", item)
+			return nil, c.wrong("keepers", "%q is not NAME=https://HOST:PORT, or its name is used twice", item)
 		}
 		if len(name) > fsm.MaxPeerNameBytes {
-			return nil, c.wrong("keepers", "the name of a Keeper has at most %d bytes", fsm.MaxPeerNameBytes)
+			return nil, c.wrong("keepers", "a Keeper name must not exceed %d bytes", fsm.MaxPeerNameBytes)
 		}
 		seen[name] = true
 		list = append(list, keeperAddress{name, url})

@@ -74,9 +74,9 @@ func (e *doctor) checkClock() {
 	switch synchronized, known := clockSyncStatus(); {
 	case !known:
 	case synchronized:
-		e.addFinding("clock", RatingGood, "synchronised", "")
+		e.addFinding("clock", RatingGood, "synchronized", "")
 	default:
-		e.addFinding("clock", RatingWarning, "the system does not synchronise it", "run chrony or systemd-timesyncd: certificates are refused when clocks differ by more than a few seconds")
+		e.addFinding("clock", RatingWarning, "the system clock is not synchronized", "run chrony or systemd-timesyncd: certificates are refused when clocks differ by more than a few seconds")
 	}
 }
 
@@ -96,7 +96,7 @@ func (e *doctor) checkClockSkew(keeper string, there time.Time) {
 	}
 	if ahead.Abs() > maxClockSkew {
 		e.addFinding("clock", RatingWarning, fmt.Sprintf("%s %s that of the Keeper %s", ahead.Abs().Round(time.Second), which, keeper),
-			"run chrony or systemd-timesyncd on both machines: a certificate that is not valid yet, or no longer, is refused")
+			"run chrony or systemd-timesyncd on both machines: certificates are rejected outside their validity period")
 	}
 }
 
@@ -129,9 +129,9 @@ func (e *doctor) checkDisk() {
 	}
 	slices.Sort(took)
 	median := took[len(took)/2]
-	detail := fmt.Sprintf("makes a page durable in %s, at most %s", median.Round(10*time.Microsecond), took[len(took)-1].Round(10*time.Microsecond))
+	detail := fmt.Sprintf("fsync takes %s (median), at most %s", median.Round(10*time.Microsecond), took[len(took)-1].Round(10*time.Microsecond))
 	if median > slowFsyncThreshold {
-		e.addFinding("disk", RatingWarning, detail, "use a local SSD for "+dir+", and share it with no busy program: each change waits for several such writes")
+		e.addFinding("disk", RatingWarning, detail, "use a local SSD for "+dir+", and do not share it with busy programs: each write waits for several fsyncs")
 	} else {
 		e.addFinding("disk", RatingGood, detail, "")
 	}
@@ -155,7 +155,7 @@ func (e *doctor) checkMemory() {
 	seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)}) // tries to lock memory
 	_, fault := seal.MemoryLockError()
 	if fault != nil {
-		e.addFinding("memory", RatingWarning, "the system refuses to lock it: "+fault.Error(),
+		e.addFinding("memory", RatingWarning, "the system refuses to lock memory: "+fault.Error(),
 			"raise RLIMIT_MEMLOCK (LimitMEMLOCK) to 64 KiB or more, or turn swap off: keys could reach swap")
 	}
 	problem, advice := describeMemoryShortage(e.cfg.MemoryLimit, uint64(e.cfg.Initial.StateLimit))
@@ -163,7 +163,7 @@ func (e *doctor) checkMemory() {
 		e.addFinding("memory", RatingWarning, problem, advice+", or with --state-limit for a new cluster")
 	}
 	if fault == nil && problem == "" {
-		e.addFinding("memory", RatingGood, "keys can be locked in it, and no limit is too small for a full state", "")
+		e.addFinding("memory", RatingGood, "memory can be locked for keys, and is large enough for a full state", "")
 	}
 }
 
@@ -176,7 +176,7 @@ func (e *doctor) checkIdentity() bool {
 	source := e.peerTLS.source
 	detail := fmt.Sprintf("%s, valid for %s", source.ID(), time.Until(source.Expiry()).Round(time.Second))
 	if source.IsDevelopment() && !e.cfg.Development {
-		e.addFinding("identity", RatingBad, detail+", from the authority of a development cluster", "use SPIRE: that authority gives every program the identity that it asks for")
+		e.addFinding("identity", RatingBad, detail+", from the authority of a development cluster", "use SPIRE: the development authority gives every program the identity that it asks for")
 		return true
 	}
 	e.addFinding("identity", RatingGood, detail, "")
@@ -211,16 +211,16 @@ func (e *doctor) checkPorts() {
 		case !errors.Is(err, unix.EADDRINUSE):
 			e.addFinding(check, RatingBad, err.Error(), "give "+p.flag+" an address of this machine, and a port that this user may open")
 		case p.flag == "--metrics-listen":
-			e.addFinding(check, RatingGood, "in use, by this peer if it runs", "")
+			e.addFinding(check, RatingGood, "in use, probably by this peer", "")
 		default:
 			if strings.HasPrefix(address, ":") {
 				address = "localhost" + address
 			}
 			if err := e.dialPeer(e.cfg.ID, address); err != nil {
-				e.addFinding(check, RatingBad, "another program uses it", "stop that program, or change "+p.flag)
+				e.addFinding(check, RatingBad, "another program uses this port", "stop that program, or change "+p.flag)
 				continue
 			}
-			e.addFinding(check, RatingGood, "this peer runs, and answers there", "")
+			e.addFinding(check, RatingGood, "this peer is running and responds on this port", "")
 		}
 	}
 }
@@ -232,7 +232,7 @@ func (e *doctor) checkPeers() {
 			continue
 		}
 		if err := e.dialPeer(p.ID, p.Address); err != nil {
-			e.addFinding("peer "+p.ID, RatingWarning, err.Error(), "start it, or let this machine reach "+p.Address)
+			e.addFinding("peer "+p.ID, RatingWarning, err.Error(), "start that peer, or let this machine reach "+p.Address)
 			continue
 		}
 		e.addFinding("peer "+p.ID, RatingGood, "answers at "+p.Address, "")
@@ -252,9 +252,9 @@ func (e *doctor) checkKeepers() {
 		k.Close()
 		switch {
 		case errors.Is(err, seal.ErrNotMember):
-			e.addFinding("Keeper "+k.Name(), RatingGood, "answers; it does not know this peer yet", "")
+			e.addFinding("Keeper "+k.Name(), RatingGood, "the Keeper responds, but does not know this peer yet", "")
 		case err != nil:
-			e.addFinding("Keeper "+k.Name(), RatingWarning, err.Error(), "start it, or let this machine reach the address in --keepers: a peer that starts needs a majority of the Keepers")
+			e.addFinding("Keeper "+k.Name(), RatingWarning, err.Error(), "start that Keeper, or let this machine reach the address in --keepers: a peer that starts needs a majority of the Keepers")
 		default:
 			e.addFinding("Keeper "+k.Name(), RatingGood, "answers, version "+status.Version, "")
 		}
@@ -263,11 +263,11 @@ func (e *doctor) checkKeepers() {
 
 func (e *doctor) checkArchive() {
 	if e.cfg.Archive.URL == "" {
-		e.addFinding("archive", RatingWarning, "none is configured", "set --archive: without it, the loss of all disks is the loss of all secrets")
+		e.addFinding("archive", RatingWarning, "no archive is configured", "set --archive: without it, the loss of all disks is the loss of all secrets")
 		return
 	}
 	if incarnation, _ := cluster.ReadIncarnation(raftDir(e.cfg.DataDir)); e.cfg.Archive.Rehearsal || rehearsal.IsIncarnation(incarnation) {
-		e.addFinding("archive", RatingWarning, "this peer belongs to a rehearsal, which never writes to it",
+		e.addFinding("archive", RatingWarning, "this peer belongs to a restore rehearsal, which never writes to the archive",
 			"for production, restore into another directory without --rehearsal")
 		return
 	}
@@ -295,14 +295,14 @@ func (e *doctor) checkArchiveBackend(what, address string) {
 		return
 	}
 	store, err := backup.ProbeBackend(e.ctx, address)
-	const probe = "'spikectl snapshot probe --archive URL' shows all that the store allows"
+	const probe = "'spikectl snapshot probe --archive URL' shows what the backend allows"
 	switch {
 	case err != nil:
 		e.addFinding(what, RatingBad, err.Error(), "check --archive and its credentials; "+probe)
 	case store.Create != s3.Yes || store.List != s3.Yes:
 		e.addFinding(what, RatingBad, "these credentials may not both store and list objects", "give them the rights in deploy/s3/writer.json; "+probe)
 	case store.Conditional == s3.No && !strings.Contains(address, "conditional=false"):
-		e.addFinding(what, RatingBad, "the store does not refuse a second object of the same name", "write conditional=false in the address; "+probe)
+		e.addFinding(what, RatingBad, "the backend does not support conditional writes", "add conditional=false to the address; "+probe)
 	default:
 		e.addFinding(what, RatingGood, "these credentials may store and list objects", "")
 	}

@@ -25,7 +25,7 @@ import (
 func (n *Node) SetDraining(on bool) {
 	if !on {
 		if n.drainingSince.Swap(nil) != nil {
-			n.log.Info("this peer serves again: draining was ended")
+			n.log.Info("draining ended; this peer accepts clients again")
 		}
 		return
 	}
@@ -59,7 +59,7 @@ func (n *Node) PrepareShutdown(ctx context.Context) {
 	}
 	handing, cancel := context.WithTimeout(ctx, stepTimeout)
 	if err := n.transferLeadership(handing, others); err != nil {
-		n.log.Warn("stopping while leader", "reason", err)
+		n.log.Warn("failed to transfer leadership before stopping", "reason", err)
 	}
 	cancel()
 	if closed { // an operator drained this peer earlier, and the grace period is over
@@ -93,12 +93,12 @@ func (n *Node) handleDrain(ctx context.Context, call drainRequest) (done struct{
 	}
 	others := n.servingPeers()
 	if len(others) == 0 {
-		return done, &secret.Error{Code: secret.CodeConflict, Reason: "nobody_else_serves", Message: "no other peer has its keys and takes clients: none would serve in its place; nothing was changed"}
+		return done, &secret.Error{Code: secret.CodeConflict, Reason: "nobody_else_serves", Message: "no other peer is unsealed and accepts clients, so this peer cannot be drained; nothing was changed"}
 	}
 	n.SetDraining(true)
 	if err := n.transferLeadership(ctx, others); err != nil {
-		n.log.Warn("a drained peer still leads; handing over is tried again", "error", err)
-		return done, &secret.Error{Code: secret.CodeUnavailable, Reason: "still_leads", Message: "it is being drained, and still leads; ask again, it goes on trying"}
+		n.log.Warn("this draining peer failed to transfer leadership; retrying", "error", err)
+		return done, &secret.Error{Code: secret.CodeUnavailable, Reason: "still_leads", Message: "the peer is draining, but is still the leader and keeps trying to transfer leadership; retry"}
 	}
 	return done, nil
 }
@@ -117,7 +117,7 @@ func (n *Node) servingPeers() []types.PeerStatus {
 // transferLeadership hands leadership to the first voter in list that accepts it. It does nothing if this
 // peer does not lead.
 func (n *Node) transferLeadership(ctx context.Context, list []types.PeerStatus) error {
-	err := errors.New("no other voter has its keys and takes clients")
+	err := errors.New("no other voter is unsealed and accepts clients")
 	for _, p := range list {
 		if !n.replica.IsLeader() {
 			return nil
@@ -126,10 +126,10 @@ func (n *Node) transferLeadership(ctx context.Context, list []types.PeerStatus) 
 			continue
 		}
 		if err = n.cluster.TransferLeadership(ctx, p.ID); err == nil || !n.replica.IsLeader() {
-			n.log.Info("leadership handed over", "to", p.ID)
+			n.log.Info("leadership transferred", "to", p.ID)
 			return nil
 		}
-		n.log.Info("leadership was not taken", "by", p.ID, "error", err)
+		n.log.Info("leadership transfer failed", "by", p.ID, "error", err)
 	}
 	if !n.replica.IsLeader() {
 		return nil

@@ -42,7 +42,7 @@ func TestLongHintAboutACutAuditFile(t *testing.T) {
 	}
 	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL = archive })
 	c.Start(0)
-	advice := awaitLine(t, c, "which records are in this file", "status")
+	advice := awaitLine(t, c, "which records this audit file contains", "status")
 	command := wantMatch(t, advice, `'spikectl ([^']+) DIRECTORY'`)[1]
 	output, status := trySpikectl(c, append(strings.Fields(command), filepath.Dir(file))...)
 	if status == cli.ExitOK {

@@ -24,7 +24,7 @@ func (n *Node) runFormatUpgrade() {
 		}
 		ctx, cancel := n.stepContext()
 		if err := n.raiseFormatLevel(ctx); err != nil {
-			n.log.Warn("the format level could not be raised; it is tried again", "error", err)
+			n.log.Warn("failed to raise the data format level; retrying", "error", err)
 		}
 		cancel()
 	}
@@ -51,7 +51,7 @@ func (n *Node) raiseFormatLevel(ctx context.Context) error {
 	}
 	result, err := n.replica.ProposeCommand(ctx, &fsmpb.Command{Op: &fsmpb.Command_RaiseLevel{RaiseLevel: &fsmpb.RaiseLevel{Level: lowest}}})
 	if err == nil && result.Code == fsmpb.Code_OK {
-		n.log.Info("all members know a newer format level, which is the cluster's now", "level", lowest)
+		n.log.Info("raised the cluster's data format level, which all members now support", "level", lowest)
 	}
 	return err
 }

@@ -129,7 +129,7 @@ func TestLongHintsAfterALostRace(t *testing.T) {
 	finish := b.runUntil(t, "custody.ledger.Begin",
 		spikectlOutputFunc(c, "bootstrap", "--threshold", "3", "--socket", c.WorkloadSocket("/spike/bootstrap")))
 	c.Bootstrap()
-	hint := mustMatch(t, finish(), `another initialisation overtook.*`)
+	hint := mustMatch(t, finish(), `another initialization finished first.*`)
 	followHintUntil(t, c, hint, "status", `(?s): serving.*threshold 2`)
 
 	for _, command := range []string{"rotate", "status"} {
@@ -141,7 +141,7 @@ func TestLongHintsAfterALostRace(t *testing.T) {
 	finishRekey := b.runUntil(t, "custody.ledger.Commit", spikectlOutputFunc(c, "key", "rekey", "--threshold", "3"))
 	finishCancel := b.runUntil(t, "custody.ledger.Abandon", spikectlOutputFunc(c, "key", "rekey", "--cancel"))
 	set := mustMatch(t, finishRekey(), `share set: \w+, 3 of 3`)
-	hint = mustMatch(t, finishCancel(), `it was committed, or another one begun.*`)
+	hint = mustMatch(t, finishCancel(), `the pending rekey was just committed.*`)
 	mustMatch(t, followHint(t, c, hint, "key status"), set)
 }
 
@@ -189,7 +189,7 @@ func TestLongHintAboutAPeerBehindARekey(t *testing.T) {
 	spikectl(t, c, "key", "rekey")
 	output, _ := trySpikectl(c, "key", "rotate")
 	hint := mustMatch(t, output, `nexus-3 must get the new root key.*`)
-	followHintUntil(t, c, hint, "status", `could not get newer ones: .*keeper-1`)
+	followHintUntil(t, c, hint, "status", `failed to get newer ones: .*keeper-1`)
 	for _, g := range gates {
 		g.close(false)
 	}
@@ -220,7 +220,7 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 
 	previous := c.WaitLeader()
 	spikectl(t, c, "cluster", "transfer")
-	hint := mustMatch(t, fmt.Sprint(c.Node(previous).SubmitShareDirectly(ctx, shares[0])), `or another leads.*`)
+	hint := mustMatch(t, fmt.Sprint(c.Node(previous).SubmitShareDirectly(ctx, shares[0])), `or the leader changed.*`)
 	leader := fmt.Sprint("nexus-", c.WaitLeader()+1)
 	followHintUntil(t, c, hint, "status", `Leader +`+leader)
 
@@ -228,7 +228,7 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err := restore.Restore(ctx, shares[0])
-	followHint(t, c, mustMatch(t, fmt.Sprint(err), `sealed the peer that leads.*`), "cluster transfer")
+	followHint(t, c, mustMatch(t, fmt.Sprint(err), `sealed the leader.*`), "cluster transfer")
 	for _, share := range shares[:2] {
 		if _, err := restore.Restore(ctx, share); err != nil {
 			t.Fatal(err)

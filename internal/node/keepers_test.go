@@ -120,10 +120,10 @@ func TestSlowAlarmForFewKeepers(t *testing.T) {
 	}
 	nodetest.Eventually(t, "no alarm while all are good", alarm(""))
 	c.StopKeeper(0)
-	nodetest.Eventually(t, "an alarm", alarm("with one less, a peer that restarts stays sealed"))
+	nodetest.Eventually(t, "an alarm", alarm("if one more fails, a peer that restarts stays sealed"))
 	since := c.Node(0).Status(ctx).Alarms[0].Since
 	c.StopKeeper(1)
-	nodetest.Eventually(t, "a worse one", alarm("a peer that restarts stays sealed; restart none"))
+	nodetest.Eventually(t, "a worse one", alarm("a peer that restarts stays sealed; do not restart any peer"))
 	if again := c.Node(0).Status(ctx).Alarms[0].Since; !again.Equal(since) {
 		t.Errorf("it began at %s, and then at %s", since, again)
 	}

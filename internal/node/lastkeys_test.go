@@ -205,13 +205,13 @@ func TestLastPeerWarnsWhenItStops(t *testing.T) {
 	var log safeBuffer
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Log: slog.NewTextHandler(&log, nil)})
 	c.Node(0).PrepareShutdown(ctx)
-	if strings.Contains(log.String(), "last peer with keys") {
+	if strings.Contains(log.String(), "last unsealed peer") {
 		t.Error("it warns although the Keepers are good")
 	}
 	c.StopKeeper(0)
 	c.StopKeeper(1)
 	c.Node(0).PrepareShutdown(ctx)
-	if !strings.Contains(log.String(), "the last peer with keys stops; keep every Keeper that still runs running") {
+	if !strings.Contains(log.String(), "the last unsealed peer is stopping; do not stop or restart any Keeper") {
 		t.Error(errors.New(log.String()))
 	}
 }

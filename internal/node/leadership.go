@@ -50,7 +50,7 @@ func (n *Node) runOnLeadership() {
 			if err == nil {
 				continue
 			}
-			n.log.Warn("the cluster could not be founded yet", "error", err)
+			n.log.Warn("failed to create the cluster's initial state; retrying", "error", err)
 			if !wait.Sleep(n.ctx, 200*time.Millisecond) {
 				return
 			}
@@ -69,7 +69,7 @@ func (n *Node) bootstrapState(ctx context.Context, requireAllLevels bool) error 
 	level, all := n.lowestSupportedLevel(false)
 	switch {
 	case !all && requireAllLevels:
-		return errors.New("not every member has said which format level it knows")
+		return errors.New("not every member has reported which data format level it supports")
 	case !all:
 		level = fsm.FirstLevel // it rises once the other members report their levels
 	}

@@ -93,7 +93,7 @@ func (n *Node) queueMembershipChange(index uint64, members []cluster.Member) {
 	select {
 	case n.memberChanges <- membershipChange{index, members}:
 	default:
-		n.log.Error("a change of the members is not in this peer's audit log: too many are waiting", "index", index)
+		n.log.Error("dropped the audit record of a membership change: the queue is full", "index", index)
 	}
 }
 
@@ -139,7 +139,7 @@ func translateMemberError(id string, err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, cluster.ErrUnknownOutcome):
-		return &secret.Error{Code: secret.CodeOutcomeUnknown, Subject: "members", Message: "the outcome is unknown: the members may or may not have been changed; look at 'spikectl cluster members'", Cause: err}
+		return &secret.Error{Code: secret.CodeOutcomeUnknown, Subject: "members", Message: "the outcome is unknown: the members may or may not have been changed; check 'spikectl cluster members'", Cause: err}
 	case errors.Is(err, cluster.ErrInvalidChange):
 		return &secret.Error{Code: secret.CodeInvalid, Subject: "members", Message: err.Error(), Cause: err}
 	case errors.Is(err, cluster.ErrUnknownPeer):

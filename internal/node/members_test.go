@@ -190,7 +190,7 @@ func wipedPeerComesBack(t *testing.T, lost string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if kept := lost != ""; kept != (fault == "") || kept != (len(report.Findings) == 0) || !kept && !strings.Contains(fault, "is not here") {
+	if kept := lost != ""; kept != (fault == "") || kept != (len(report.Findings) == 0) || !kept && !strings.Contains(fault, "is missing") {
 		t.Errorf("fault %q, findings %v", fault, report.Findings)
 	}
 }

@@ -154,7 +154,7 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	}
 	go n.closeDoneOnFailure() // runs until the cluster is shut down
 	close(n.started)
-	log.Info("the peer listens", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
+	log.Info("the peer is listening", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
 	return n, nil
 }
 
@@ -238,7 +238,7 @@ func (n *Node) startCluster(ctx context.Context, links cluster.Security) error {
 	listener := n.cfg.Cluster.Listener
 	if listener == nil {
 		if listener, err = net.Listen("tcp", listenAddress(n.cfg.Cluster.Listen)); err != nil {
-			return fmt.Errorf("the peer link cannot listen: %w", err)
+			return fmt.Errorf("failed to listen for peer connections: %w", err)
 		}
 	}
 	n.memberChanges = make(chan membershipChange, 1024)
@@ -265,7 +265,7 @@ func (n *Node) serveAPI() error {
 	if listener == nil {
 		var err error
 		if listener, err = net.Listen("tcp", listenAddress(n.cfg.API.Listen)); err != nil {
-			return fmt.Errorf("the API cannot listen: %w", err)
+			return fmt.Errorf("failed to listen for API connections: %w", err)
 		}
 	}
 	n.apiAddress = listener.Addr().String()

@@ -89,7 +89,7 @@ func chownToDirOwner(dir string) error {
 func existingAuditDir(dataDir, auditDir string) (string, error) {
 	dir := (&Config{DataDir: dataDir, Audit: AuditConfig{Dir: auditDir}}).auditDir()
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
-		return "", fmt.Errorf("there is no audit log in %s, and nothing is done off the record: name its directory", dir)
+		return "", fmt.Errorf("there is no audit log in %s, and this operation must be audited: specify the audit directory", dir)
 	}
 	return dir, nil
 }

@@ -17,7 +17,7 @@ const (
 	maxMissedHeartbeats = 4
 )
 
-var errStalled = errors.New("stands still")
+var errStalled = errors.New("Raft is stalled")
 
 // checkLiveness returns an error if this peer has stalled permanently: see cluster.Node.CheckAlive. It never
 // depends on keys, a leader or other peers, because a cluster that starts would then kill itself.
@@ -59,11 +59,11 @@ func evaluateReadiness(s cluster.Status, draining, sealed, unaudited, noIdentity
 	case sealed:
 		return errors.New("not ready: sealed")
 	case unaudited:
-		return errors.New("not ready: no audit")
+		return errors.New("not ready: audit log failed")
 	case s.State == cluster.StateFollower && (s.LastContact < 0 || s.LastContact > contact):
-		return errors.New("not ready: no word from the leader")
+		return errors.New("not ready: no recent contact with the leader")
 	case s.Lag > maxReadyLag:
-		return errors.New("not ready: behind")
+		return errors.New("not ready: lagging behind the leader")
 	}
 	return nil
 }

@@ -28,17 +28,17 @@ func TestReadiness(t *testing.T) {
 		{"", func(*facts) {}},
 		{"", func(f *facts) { f.s.State, f.s.LastContact = cluster.StateLeader, 0 }},
 		{"", func(f *facts) { f.s.Lag = node.ReadyLag }},
-		{"not ready: behind", func(f *facts) { f.s.Lag = node.ReadyLag + 1 }},
+		{"not ready: lagging behind the leader", func(f *facts) { f.s.Lag = node.ReadyLag + 1 }},
 		{"not ready: no leader", func(f *facts) { f.s.Leader = "" }},
 		{"not ready: no leader", func(f *facts) { f.s.State = cluster.StateCandidate }},
-		{"not ready: no word from the leader", func(f *facts) { f.s.LastContact = time.Second + 1 }},
-		{"not ready: no word from the leader", func(f *facts) { f.s.LastContact = -1 }},
+		{"not ready: no recent contact with the leader", func(f *facts) { f.s.LastContact = time.Second + 1 }},
+		{"not ready: no recent contact with the leader", func(f *facts) { f.s.LastContact = -1 }},
 		{"not ready: forming", func(f *facts) { f.s = cluster.Status{State: cluster.StateForming} }},
 		{"not ready: removed", func(f *facts) { f.s.State = cluster.StateRemoved }},
 		{"not ready: stopped", func(f *facts) { f.s.State = cluster.StateStopped }},
 		{"not ready: draining", func(f *facts) { f.draining = true }},
 		{"not ready: sealed", func(f *facts) { f.sealed = true }},
-		{"not ready: no audit", func(f *facts) { f.unaudited = true }},
+		{"not ready: audit log failed", func(f *facts) { f.unaudited = true }},
 		{"not ready: no identity", func(f *facts) { f.noIdentity = true }},
 	} {
 		f := facts{s: cluster.Status{State: cluster.StateFollower, Leader: "a", LastContact: time.Second}}
@@ -95,7 +95,7 @@ func TestSlowProbes(t *testing.T) {
 	if _, _, err := one.Get(short(), "a", 0); secret.CodeOf(err) != secret.CodeUnavailable {
 		t.Errorf("without an audit log: %v", err)
 	}
-	probes("without an audit log", 0, http.StatusServiceUnavailable, "not ready: no audit")
+	probes("without an audit log", 0, http.StatusServiceUnavailable, "not ready: audit log failed")
 	if s := scrape(t, c, 0); s["spike_audit_failed"] != 1 || s["spike_audit_failures_total"] < 1 || s["spike_core_ready"] != 0 {
 		t.Errorf("failed %v, failures %v, ready %v", s["spike_audit_failed"], s["spike_audit_failures_total"], s["spike_core_ready"])
 	}

@@ -102,7 +102,7 @@ func filesIn(t *testing.T, dir string) map[string]int {
 // not when a peer that joined it leads.
 func TestSlowRehearsalNeverWrites(t *testing.T) {
 	t.Parallel()
-	for _, how := range []string{"by hand", "cold start"} {
+	for _, how := range []string{"manually", "cold start"} {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
@@ -114,7 +114,7 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			before := filesIn(t, dir)
 
 			var c *nodetest.Cluster
-			if how == "by hand" {
+			if how == "manually" {
 				c = restoredPeer(t, dir, shares, true)
 			} else {
 				c = emptyPeer(t, dir)

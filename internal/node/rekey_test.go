@@ -348,7 +348,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 			return err
 		}
 		for _, p := range status.Peers {
-			if old := p.ShareSet != keys.ShareSet.ID; p.Sealed || old != (p.ID == "nexus-3") || old && !strings.Contains(p.Reason, "serves with the keys that it has") {
+			if old := p.ShareSet != keys.ShareSet.ID; p.Sealed || old != (p.ID == "nexus-3") || old && !strings.Contains(p.Reason, "serves with its current keys") {
 				return fmt.Errorf("%s: sealed %v, set %s, %s", p.ID, p.Sealed, p.ShareSet, p.Reason)
 			}
 		}
@@ -520,7 +520,7 @@ func TestSlowRekeyRefusals(t *testing.T) {
 		}
 		return nil
 	})
-	refused("a peer does not know a Keeper", secret.CodeConflict, "keeper_unknown", name+` knows no Keeper "keeper-4"`, three)
+	refused("a peer does not know a Keeper", secret.CodeConflict, "keeper_unknown", name+` has no Keeper "keeper-4"`, three)
 	c.Stop(other)
 	three.Force = true
 	if err := su.Rekey(ctx, three); err != nil {

@@ -36,7 +36,7 @@ func TestSizeOfPatterns(t *testing.T) {
 	if size, err := check(secret.Pattern{Kind: secret.Glob, Text: "(*"}); size != 6 || err != nil {
 		t.Error("a glob:", size, err)
 	}
-	for text, why := range map[string]string{strings.Repeat("(", 501): "1 to 500 bytes", "(a{600})": "too large"} {
+	for text, why := range map[string]string{strings.Repeat("(", 501): "1 to 500 bytes", "(a{600})": "too complex"} {
 		if _, err := check(secret.Pattern{Kind: secret.Regexp, Text: text}); err == nil || !strings.Contains(err.Error(), why) {
 			t.Errorf("%.20q: %v", text, err)
 		}

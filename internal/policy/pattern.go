@@ -31,10 +31,10 @@ type matcher struct {
 // the name, for every pattern. Go's regexp package guarantees that.
 func compilePattern(subject string, p secret.Pattern) (matcher, error) {
 	if p.Text == "" || len(p.Text) > MaxPatternBytes {
-		return matcher{}, secret.Invalid(subject, "a pattern has 1 to 500 bytes")
+		return matcher{}, secret.Invalid(subject, "a pattern must be 1 to 500 bytes long")
 	}
 	if !secret.IsPrintable(p.Text) {
-		return matcher{}, secret.Invalid(subject, "a pattern holds only printable characters")
+		return matcher{}, secret.Invalid(subject, "a pattern must contain only printable characters")
 	}
 	switch p.Kind {
 	case secret.Exact:
@@ -63,7 +63,7 @@ func compilePattern(subject string, p secret.Pattern) (matcher, error) {
 		}
 		return newRegexpMatcher(subject, expression, literalPrefix(expression))
 	}
-	return matcher{}, secret.Invalid(subject, "a pattern's kind is one of exact, prefix, glob, regexp")
+	return matcher{}, secret.Invalid(subject, "a pattern's kind must be one of exact, prefix, glob, regexp")
 }
 
 func newRegexpMatcher(subject, expression, literal string) (matcher, error) {

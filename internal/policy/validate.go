@@ -24,10 +24,10 @@ func (c *Compiled) checkPatternsCanMatch() error {
 	mentionsSystem := strings.Contains(strings.ReplaceAll(c.Path.Text, `\`, ""), "spike/system")
 	switch {
 	case !canMatch(c.SPIFFEID, spiffeIDGrammar):
-		return secret.Invalid(ofID, "it matches no SPIFFE id; an id is spiffe://DOMAIN/PATH, "+
+		return secret.Invalid(ofID, "the pattern matches no SPIFFE id; an id is spiffe://DOMAIN/PATH, "+
 			"with a domain in lower case and no slash at the end")
 	case !canMatch(c.Path, pathGrammar):
-		return secret.Invalid(ofPath, "it matches no path; a path has no slash at its start or end, "+
+		return secret.Invalid(ofPath, "the pattern matches no path; a path has no slash at its start or end, "+
 			`and no segment that is empty, "." or ".."`)
 	case c.hasReservedPrefix() && !matchesSystem:
 		return secret.Invalid(ofPath, "the only paths below spike/system/ are acl, secret and cipher/exec")
@@ -43,11 +43,11 @@ func checkSyntaxFitsKind(subject string, p secret.Pattern) error {
 	switch {
 	case p.Kind == secret.Regexp:
 	case strings.TrimSpace(p.Text) != p.Text:
-		return secret.Invalid(subject, "it begins or ends with a space; remove that, or use the kind regexp")
+		return secret.Invalid(subject, "the pattern begins or ends with a space; remove that, or use the kind regexp")
 	case strings.HasPrefix(p.Text, "^"):
-		return secret.Invalid(subject, "it looks like a regular expression; use the kind regexp")
+		return secret.Invalid(subject, "the pattern looks like a regular expression; use the kind regexp")
 	case p.Kind != secret.Glob && strings.Contains(p.Text, "*"):
-		return secret.Invalid(subject, "* is no wildcard in exact and prefix; leave it out, or use the kind glob")
+		return secret.Invalid(subject, "* is not a wildcard in exact and prefix patterns; leave it out, or use the kind glob")
 	case p.Kind == secret.Glob && strings.ContainsAny(p.Text, "?[]{}"):
 		return secret.Invalid(subject, "the only wildcards of a glob are * and **; use the kind regexp")
 	}

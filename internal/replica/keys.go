@@ -85,7 +85,7 @@ func (k Keys) DecryptMessage(nonce, ciphertext []byte) ([]byte, error) {
 	return plain, TranslateSealError(err)
 }
 
-var errDecryptFailed = &secret.Error{Code: secret.CodeDecryptFailed, Message: "the ciphertext does not open here"}
+var errDecryptFailed = &secret.Error{Code: secret.CodeDecryptFailed, Message: "the ciphertext cannot be decrypted with this cluster's keys"}
 
 // TranslateSealError returns the error that callers get for an error of the seal.
 func TranslateSealError(err error) error {
@@ -95,7 +95,7 @@ func TranslateSealError(err error) error {
 	case errors.Is(err, seal.ErrSealed), errors.Is(err, seal.ErrOperatorSealed):
 		return &secret.Error{Code: secret.CodeSealed, Message: "this peer is sealed: it has no keys", Cause: err}
 	case errors.Is(err, seal.ErrTooLarge):
-		return &secret.Error{Code: secret.CodeTooLarge, Message: "it is larger than what is encrypted in one piece", Cause: err}
+		return &secret.Error{Code: secret.CodeTooLarge, Message: "the data is too large to encrypt in one piece", Cause: err}
 	}
 	return &secret.Error{Code: secret.CodeInternal, Cause: err,
 		Message: "a record could not be decrypted; the peer's log has the cause. 'spikectl status' counts damaged names and policies, but not values"}
@@ -149,15 +149,15 @@ func TranslateKeyringError(err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, seal.ErrNoKeyForPurpose):
-		return secret.Invalid("purposes", "can be rotated: archive, audit-path, cipher, data; path and token-mac live as long as the cluster")
+		return secret.Invalid("purposes", "only these keys can be rotated: archive, audit-path, cipher, data; the path and token-mac keys are permanent")
 	case errors.Is(err, seal.ErrShareSetPending):
-		return conflict("share_set_pending", "a share set is pending; let the initialisation or rekey come to its end, run it again, or cancel it: 'spikectl key rekey --cancel'")
+		return conflict("share_set_pending", "a share set is pending; let the initialization or rekey finish, run it again, or cancel it: 'spikectl key rekey --cancel'")
 	case errors.Is(err, seal.ErrSuperseded):
-		return conflict("keyring_moved", "other changes of the keyring came first, and this one was not made; ask again")
+		return conflict("keyring_moved", "the keyring was changed concurrently, so this change was not applied; retry")
 	case errors.Is(err, seal.ErrStaleState):
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is changing to the new root key; ask again, or another peer", Cause: err}
+		return &secret.Error{Code: secret.CodeUnavailable, Message: "this peer is switching to the new root key; retry, or use another peer", Cause: err}
 	case errors.Is(err, seal.ErrNotInitialized):
-		return secret.Errorf(secret.CodeUnavailable, "the cluster was never initialised; it has no keys to rotate")
+		return secret.Errorf(secret.CodeUnavailable, "the cluster was never initialized; it has no keys to rotate")
 	case errors.Is(err, seal.ErrSealed), errors.Is(err, seal.ErrOperatorSealed), errors.Is(err, seal.ErrTooLarge):
 		return TranslateSealError(err)
 	}

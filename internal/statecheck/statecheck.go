@@ -192,12 +192,12 @@ func (a *Checker) compareHash(id string, p stateHash) {
 		a.lastMatchIndex[id] = p.index
 		if was {
 			delete(a.mismatches, id)
-			a.cfg.Logger.Info("the state of another peer is equal again", "peer", id, "index", p.index)
+			a.cfg.Logger.Info("the replicated state matches the other peer's again", "peer", id, "index", p.index)
 		}
 	case !was:
 		a.mismatches[id] = mismatch{p.index, a.cfg.Now()}
 		delete(a.lastMatchIndex, id)
-		a.cfg.Logger.Error("the state of another peer differs from this peer's after the same entry", "peer", id, "index", p.index)
+		a.cfg.Logger.Error("the replicated state differs from another peer's at the same Raft index", "peer", id, "index", p.index)
 	}
 }
 
@@ -219,6 +219,6 @@ func (a *Checker) Alarms() []types.Alarm {
 	if len(a.lastMatchIndex) > 0 {
 		equal = strings.Join(slices.Sorted(maps.Keys(a.lastMatchIndex)), ", ")
 	}
-	return []types.Alarm{{Kind: AlarmStateDiffers, Since: first.since, Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which %s shares. The data of a peer was changed, and it may serve what was revoked. "+
-		"Stop the peer that is alone with its state, keep its data, and take it in again: docs/monitoring.md, 'SpikeStateDiffers'", first.index, strings.Join(ids, ", "), equal)}}
+	return []types.Alarm{{Kind: AlarmStateDiffers, Since: first.since, Detail: fmt.Sprintf("after entry %d, the state of %s differs from this peer's, which matches that of %s. A peer's data was modified, and that peer may serve revoked access. "+
+		"Stop the peer whose state differs from the others, keep its data, and join it again: docs/monitoring.md, 'SpikeStateDiffers'", first.index, strings.Join(ids, ", "), equal)}}
 }

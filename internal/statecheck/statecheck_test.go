@@ -119,8 +119,8 @@ func TestCompare(t *testing.T) {
 	for i := range uint64(10) {
 		all["c"].apply(t, anchorCommand(i+2)) // another entry at each of these indexes
 	}
-	differs := map[string]string{"a": "the state of c differs from this peer's, which b shares", "b": "the state of c differs from this peer's, which a shares",
-		"c": "the state of a, b differs from this peer's, which no other peer shares"}
+	differs := map[string]string{"a": "the state of c differs from this peer's, which matches that of b", "b": "the state of c differs from this peer's, which matches that of a",
+		"c": "the state of a, b differs from this peer's, which matches that of no other peer"}
 	compare(differs)
 	for _, p := range all {
 		p.apply(t, anchorCommand(100))

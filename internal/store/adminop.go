@@ -106,7 +106,7 @@ func (s *Store) Sealed() bool { return s.state.Load() == nil }
 func (s *Store) RejectSealed(r Request) error {
 	_, err := s.localState()
 	if err == nil { // unsealed in the meantime: the caller may retry
-		err = secret.Errorf(secret.CodeUnavailable, "this peer was sealed until this moment; ask again")
+		err = secret.Errorf(secret.CodeUnavailable, "this peer has only just been unsealed; retry")
 	}
 	return s.rejectBeforeAuthorization(r, "sealed", "", err)
 }

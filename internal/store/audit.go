@@ -42,9 +42,9 @@ func (s *Store) auditFailureError(err error) error {
 		return nil
 	}
 	if now := s.cfg.Now().Unix(); s.lastAuditErrorLogged.Swap(now) != now { // callers must not fill this log instead
-		s.cfg.Logger.Error("an answer was withheld because its audit record could not be written", "error", err)
+		s.cfg.Logger.Error("rejected a request because its audit record could not be written", "error", err)
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "the audit log of this peer cannot be written; nothing is answered without it", Cause: err}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "the audit log of this peer cannot be written, so it rejects all requests; use another peer", Cause: err}
 }
 
 // isAudited reports whether the audit log has a record, or will have it, after this result of record.

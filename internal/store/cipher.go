@@ -18,7 +18,7 @@ func (s *Store) Encrypt(ctx context.Context, r Request, plaintext []byte) (nonce
 		return nil, nil, err
 	}
 	if len(plaintext) > MaxCipherBytes {
-		return nil, nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "plaintext", Message: "more than 65536 bytes are not encrypted in one piece"}
+		return nil, nil, &secret.Error{Code: secret.CodeTooLarge, Subject: "plaintext", Message: "at most 65536 bytes can be encrypted in one request"}
 	}
 	return s.cfg.Keys.EncryptMessage(plaintext)
 }

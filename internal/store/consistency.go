@@ -97,7 +97,7 @@ func (s *Store) parseIndexToken(p *readState, token string) (index uint64, err e
 }
 
 func foreignTokenError() error {
-	return secret.Errorf(secret.CodeForeignToken, "the index token is not one of this cluster as it is now; drop it and read without")
+	return secret.Errorf(secret.CodeForeignToken, "the index token is from another cluster, or from before a recovery; read again without it")
 }
 
 // stateForRead returns the publication from which to answer r. fresh reports whether it follows a
@@ -147,7 +147,7 @@ func (s *Store) waitForIndex(ctx context.Context, index uint64) (*readState, err
 		select {
 		case <-moved:
 		case <-ctx.Done():
-			return nil, secret.Errorf(secret.CodeUnavailable, "this peer has not caught up with the index token; ask another one, or again")
+			return nil, secret.Errorf(secret.CodeUnavailable, "this peer has not caught up with the index token; retry, or use another peer")
 		}
 	}
 }

@@ -77,7 +77,7 @@ func (s *Store) RunExpiry(ctx context.Context, leads func() bool) {
 				break
 			}
 			if err := s.deleteExpired(ctx, due); err != nil {
-				s.cfg.Logger.Warn("expired versions could not be deleted; it is tried again", "error", err)
+				s.cfg.Logger.Warn("failed to delete expired secret versions; retrying", "error", err)
 				more = false
 			}
 		}
@@ -143,7 +143,7 @@ func (s *Store) deleteExpired(ctx context.Context, due map[fsm.Token][]uint64) e
 			}
 		}
 		if len(tx.Operations) == 0 {
-			return nil, secret.Errorf(secret.CodeNotFound, "none of them is due any more")
+			return nil, secret.Errorf(secret.CodeNotFound, "none of these secret versions is expired any more")
 		}
 		return &fsmpb.Command{Op: &fsmpb.Command_Transaction{Transaction: tx}}, nil
 	}

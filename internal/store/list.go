@@ -115,7 +115,7 @@ func (q ListQuery) validate() error {
 		return err
 	}
 	if _, err := secret.ParsePrefix(q.After); err != nil {
-		return secret.Invalid("after", "it is not a name that a list can have returned")
+		return secret.Invalid("after", "must be a name from the previous page of the list")
 	}
 	if q.Limit < 0 || q.Limit > MaxListLimit {
 		return secret.Invalid("limit", "a list returns at most 10,000 names at once")

@@ -167,7 +167,7 @@ func (s *Store) buildConfigureOp(record *fsmpb.Secret, want MetadataChange) (*fs
 		}
 	}
 	if len(custom) > maxCustomKeys {
-		return nil, secret.Invalid("custom", "the metadata of a secret has at most 64 keys")
+		return nil, secret.Invalid("custom", "the metadata of a secret must have at most 64 keys")
 	}
 	if len(custom) > 0 {
 		o.Custom, err = secret.EncodeJSON(custom)
@@ -184,11 +184,11 @@ func (c MetadataChange) validate() error {
 	case c.MaxVersions != nil && *c.MaxVersions > fsm.MaxVersions:
 		return secret.Invalid("maxVersions", "a secret keeps at most 1000 versions")
 	case c.DeleteAfter != nil && (*c.DeleteAfter < 0 || *c.DeleteAfter%time.Second != 0 || *c.DeleteAfter > fsm.MaxDeleteAfter*time.Second):
-		return secret.Invalid("deleteAfterSeconds", "it is a number of seconds, and at most a hundred years")
+		return secret.Invalid("deleteAfterSeconds", "must be a whole number of seconds, at most 100 years")
 	}
 	for key, value := range c.Custom {
 		if key == "" || len(key) > maxCustomKeyBytes || !isPrintable(key) || value != nil && (len(*value) > maxCustomValueBytes || !isPrintable(*value)) {
-			return secret.Invalid("custom", "a key has 1 to 128 bytes and a value at most 512, all of them printable")
+			return secret.Invalid("custom", "metadata keys must be 1 to 128 bytes and values at most 512 bytes, all printable")
 		}
 	}
 	return nil

@@ -64,7 +64,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 				return err
 			}
 			if q.MaxBytes == 0 && q.MaxSecrets == 0 {
-				return secret.Invalid("quota", "it limits the bytes, the number of secrets, or both")
+				return secret.Invalid("quota", "a quota must limit the bytes, the number of secrets, or both")
 			}
 			if q.MaxBytes > 1<<62 || q.MaxSecrets > 1<<62 {
 				return secret.Invalid("quota", "the limit is too high")
@@ -75,7 +75,7 @@ func (s *Store) PutQuota(ctx context.Context, r Request, q Quota) (WriteResult, 
 		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			for other := range p.quotas {
 				if other != q.Prefix && (isWithinPrefix(other, q.Prefix) || isWithinPrefix(q.Prefix, other)) {
-					return nil, &secret.Error{Code: secret.CodeConflict, Subject: "quota", Message: "quotas do not overlap, and there is one above or below this path"}
+					return nil, &secret.Error{Code: secret.CodeConflict, Subject: "quota", Message: "quotas must not overlap, and there is one above or below this path"}
 				}
 			}
 			name, err := s.cfg.Keys.Encrypt(replica.KindQuota, token, 0, []byte(q.Prefix))
@@ -105,7 +105,7 @@ func (s *Store) RunQuotaAssignment(ctx context.Context, leads func() bool) {
 			continue
 		}
 		if err := s.AssignQuotas(ctx); err != nil {
-			s.cfg.Logger.Warn("not all secrets count to their quotas yet; it is tried again", "error", err)
+			s.cfg.Logger.Warn("failed to count existing secrets toward their quotas; retrying", "error", err)
 		}
 	}
 }
@@ -139,7 +139,7 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 				return err
 			}
 			if r, err := fsm.DecodeResult(answer); err != nil || r.Code != fsmpb.Code_OK {
-				return secret.Errorf(secret.CodeConflict, "the quotas changed meanwhile")
+				return secret.Errorf(secret.CodeConflict, "the quotas changed during the operation")
 			}
 		}
 	}
@@ -178,7 +178,7 @@ func (s *Store) DeleteQuota(ctx context.Context, r Request, prefix string) (Writ
 		fingerprint: fingerprintOf(prefix),
 		build: func(p *readState, _ *fsmpb.Current) (*fsmpb.Command, error) {
 			if _, ok := p.quotas[prefix]; !ok {
-				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota of this path")
+				return nil, secret.Errorf(secret.CodeNotFound, "there is no quota for this path")
 			}
 			token, _, err := s.cfg.Keys.Token(replica.KindQuota, prefix)
 			return &fsmpb.Command{Op: &fsmpb.Command_DeleteQuota{DeleteQuota: &fsmpb.DeleteQuota{Token: token[:]}}}, err

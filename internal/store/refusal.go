@@ -115,7 +115,7 @@ func markFinal(err error) error {
 // attempt.
 func earlierRefusalError(r *fsmpb.Refusal) error {
 	return &secret.Error{Code: secret.Code(r.GetCode()), Current: secret.Version(r.GetCurrent()), Operation: int(r.GetOperation()), Settled: true,
-		Message: "an earlier attempt of this change was refused, and the change is never made; read, and decide again"}
+		Message: "an earlier attempt of this write was refused, so it will never be applied; read the current state before writing again"}
 }
 
 // refusalLimiter bounds the refusals that one identity may record through this peer: refusalBurst at

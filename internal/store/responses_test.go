@@ -135,7 +135,7 @@ func TestLeaderResultsBecomeErrors(t *testing.T) {
 		{&fsmpb.Result{Code: fsmpb.Code_BASIS_MOVED}, secret.CodeOverloaded, "no read index"},
 		{&fsmpb.Result{Code: 999}, secret.CodeInternal, ""},
 		{&fsmpb.Result{Code: fsmpb.Code_NOT_FOUND}, secret.CodeNotFound, "no policy"},
-		{&fsmpb.Result{Code: fsmpb.Code_NOT_FOUND, Operation: 1}, secret.CodeNotFound, "nothing"},
+		{&fsmpb.Result{Code: fsmpb.Code_NOT_FOUND, Operation: 1}, secret.CodeNotFound, "no version"},
 	} {
 		var err error
 		log.answer, err = proto.Marshal(c.result)
@@ -244,14 +244,14 @@ func TestErrorsSayWhatIsWrong(t *testing.T) {
 		"the secret has no live version 1":     errOf(w.GetSecret(ctx, su, "a", 1)),
 		"the secret has no live version 2":     errOf(w.GetSecret(ctx, skipDeletedVersions, "a", 2)),
 		"the newest version of the secret, 2,": errOf(w.GetSecret(ctx, su, "a", 0)),
-		"there is nothing that":                errOf(w.UndeleteVersions(ctx, su, "a", []secret.Version{9})),
-		"policy name: a name must have":              errOf(w.GetPolicy(ctx, su, "")),
-		"policy name: a name may contain":            errOf(w.DeletePolicy(ctx, su, "/")),
+		"the secret has no version that":       errOf(w.UndeleteVersions(ctx, su, "a", []secret.Version{9})),
+		"policy name: a name must have":        errOf(w.GetPolicy(ctx, su, "")),
+		"policy name: a name may contain":      errOf(w.DeletePolicy(ctx, su, "/")),
 		"operations: ":                         errOf(w.Transact(ctx, su, nil)),
 		"operation 2, op: ":                    second(store.Op{Path: "a"}),
 		"operation 2, path: ":                  second(putOp("b", "2")),
 		"operation 2, values: ":                second(store.Op{Kind: store.OpPurge, Path: "a", Values: values("1")}),
-		"operation 2, versions: name":          second(store.Op{Kind: store.OpDestroy, Path: "a"}),
+		"operation 2, versions: specify":       second(store.Op{Kind: store.OpDestroy, Path: "a"}),
 		"operation 2, versions: only":          second(store.Op{Kind: store.OpPut, Path: "a", Versions: []secret.Version{1}}),
 		"operation 2: there is no secret":      second(store.Op{Kind: store.OpPurge, Path: "c"}),
 	} {

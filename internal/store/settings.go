@@ -156,15 +156,15 @@ func setIfNotNil[T any](at *T, to *T) {
 func (c SettingsChange) validate() error {
 	switch {
 	case c == SettingsChange{}:
-		return secret.Invalid("settings", "none is named")
+		return secret.Invalid("settings", "specify at least one setting")
 	case c.MaxVersions != nil && (*c.MaxVersions == 0 || *c.MaxVersions > fsm.MaxVersions):
-		return secret.Invalid("max_versions", "it is a number from 1 to "+strconv.Itoa(fsm.MaxVersions))
+		return secret.Invalid("max_versions", "must be a number from 1 to "+strconv.Itoa(fsm.MaxVersions))
 	case c.StateLimitBytes != nil && (*c.StateLimitBytes < minStateLimitBytes || *c.StateLimitBytes > math.MaxInt64):
-		return secret.Invalid("state_limit_bytes", "it is at least 1048576")
+		return secret.Invalid("state_limit_bytes", "must be at least 1048576")
 	}
 	for _, seconds := range []*uint64{c.ArchiveSnapshotSeconds, c.ArchiveDrillSeconds} {
 		if seconds != nil && *seconds > fsm.MaxScheduleSeconds {
-			return secret.Invalid("archive", "snapshots and drills are at most ten years apart")
+			return secret.Invalid("archive", "snapshot and drill intervals must be at most ten years")
 		}
 	}
 	for _, count := range []*uint32{c.KeepHourly, c.KeepDaily, c.KeepWeekly, c.KeepMonthly, c.KeepMinimum} {

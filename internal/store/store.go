@@ -174,7 +174,7 @@ func (r Request) checkNotPaused() error {
 
 // ErrProcessPaused refuses a request that was sent before or while this process was frozen.
 var ErrProcessPaused = &secret.Error{Code: secret.CodeUnavailable, Reason: "stood_still",
-	Message: "this peer stood still for a while, and does nothing that it was asked before; nothing was changed, ask again"}
+	Message: "request rejected: this process was paused after the connection was opened; nothing was changed, retry"}
 
 func (r Request) setResponseIndex(index uint64) {
 	if r.ResponseIndex != nil {

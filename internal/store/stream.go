@@ -60,7 +60,7 @@ func (s *Store) authorizeStream(ctx context.Context, r Request, op string) (*str
 // reauthorize authorises the stream again if that is due. Only a denial is recorded again.
 func (g *streamAuthorization) reauthorize() error {
 	if err := g.ctx.Err(); err != nil {
-		return &secret.Error{Code: secret.CodeUnavailable, Message: "the stream was given up", Cause: err}
+		return &secret.Error{Code: secret.CodeUnavailable, Message: "the stream was canceled", Cause: err}
 	}
 	p, err := g.s.localState()
 	if err != nil {

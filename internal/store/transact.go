@@ -54,16 +54,16 @@ func (t *transaction) run(ctx context.Context, r Request, name string) (Transact
 func (t *transaction) checkLimits() error {
 	switch n := len(t.ops); {
 	case n == 0:
-		return secret.Invalid("operations", "a transaction has at least one operation")
+		return secret.Invalid("operations", "a transaction must have at least one operation")
 	case n > MaxOperations:
-		return transactionTooLargeError(fmt.Sprintf("a transaction has at most %d operations", MaxOperations))
+		return transactionTooLargeError(fmt.Sprintf("a transaction must have at most %d operations", MaxOperations))
 	}
 	versions := 0
 	for i, o := range t.ops {
 		switch o.Kind {
 		case OpPut, OpDelete, OpDestroy, OpPurge:
 		default:
-			return WithOpIndex(i+1, secret.Invalid("op", "an operation is one of put, delete, destroy and purge"))
+			return WithOpIndex(i+1, secret.Invalid("op", "an operation must be put, delete, destroy or purge"))
 		}
 		if versions += len(o.Versions); o.Kind == OpDelete && len(o.Versions) == 0 {
 			versions++ // the newest one
@@ -90,7 +90,7 @@ func (t *transaction) encode() (fingerprint [][]byte, err error) {
 				return nil, markFinal(t.wrapOpError(i, err))
 			}
 			if size += len(t.plaintexts[i]); t.isExplicit && size > MaxTransactionBytes {
-				return nil, markFinal(transactionTooLargeError("the values of a transaction have at most 1 MiB in all"))
+				return nil, markFinal(transactionTooLargeError("the values of a transaction must not exceed 1 MiB in total"))
 			}
 		}
 		var versions, expect []byte
@@ -121,16 +121,16 @@ func (t *transaction) validate() error {
 		switch {
 		case err != nil:
 		case named[o.Path]:
-			err = secret.Invalid("path", "a transaction names a path once")
+			err = secret.Invalid("path", "a path may appear only once in a transaction")
 		case o.Kind != OpPut && o.Values != nil:
 			err = secret.Invalid("values", "only a put has values")
 		case len(o.Versions) > maxVersionsPerRequest:
-			err = secret.Invalid("versions", "more than 1000 versions are named")
+			err = secret.Invalid("versions", "at most 1000 versions can be specified")
 		case o.Kind == OpDestroy && len(o.Versions) == 0:
-			err = secret.Invalid("versions", "name the versions to destroy")
+			err = secret.Invalid("versions", "specify the versions to destroy")
 		}
 		if err == nil && len(o.Versions) > 0 && (o.Kind == OpPut || o.Kind == OpPurge) {
-			err = secret.Invalid("versions", "only delete and destroy name versions")
+			err = secret.Invalid("versions", "only delete and destroy take versions")
 		}
 		if err == nil {
 			t.tokens[i], t.keyIDs[i], err = t.store.cfg.Keys.Token(replica.KindValue, o.Path)
@@ -181,7 +181,7 @@ func (t *transaction) buildOperation(ctx context.Context, i int, at secretState)
 	}
 	if at.casRequired && o.ExpectedVersion == nil {
 		return nil, &secret.Error{Code: secret.CodeInvalid, Subject: "expectedVersion", Reason: secret.ReasonVersionRequired,
-			Message: "this secret takes a new value only with the number of the version that it follows"}
+			Message: "this secret requires check-and-set: specify its current version with the write"}
 	}
 	operation.Version, operation.Quota = at.nextVersion, at.quotaID
 	if operation.Expires, err = t.store.expiryTime(ctx, at.deleteAfter); err != nil {
@@ -275,7 +275,7 @@ func (t secretState) checkExpectedVersion(version *secret.Version) error {
 	if version == nil || *version == newest {
 		return nil
 	}
-	e := secret.Errorf(secret.CodeConflict, "the secret's newest version is %d, not %d; read it and decide again", newest, *version)
+	e := secret.Errorf(secret.CodeConflict, "the secret's newest version is %d, not %d; read it again before writing", newest, *version)
 	e.Current = newest
 	return e
 }

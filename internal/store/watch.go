@@ -136,7 +136,7 @@ func watchCanceledError(ctx context.Context) error {
 	if errors.As(context.Cause(ctx), &why) {
 		return why
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "the watch was given up", Cause: ctx.Err()}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "the watch was canceled", Cause: ctx.Err()}
 }
 
 // authorizeWatch authorises a watch. by is "" for a denial. sees reports whether the watch may show the
@@ -164,15 +164,15 @@ func (p *readState) authorizeWatch(caller secret.Caller, q WatchQuery) (by strin
 func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 	switch _, incarnation := s.clusterIdentity(p); {
 	case q.Path != "" && q.Prefix != "":
-		return secret.Invalid("prefix", "give a path or a prefix, not both")
+		return secret.Invalid("prefix", "specify a path or a prefix, not both")
 	case q.Incarnation != 0 && q.Incarnation != incarnation:
 		return &secret.Error{Code: secret.CodeCompacted, Reason: "other_incarnation",
-			Message: "the cluster was recovered since that index, and may have lost changes; list or read anew, then watch from the index of that answer"}
+			Message: "the cluster was recovered since that index, and may have lost changes; list or read again, then watch from the index of that response"}
 	case cursor > p.view.Index():
-		return &secret.Error{Code: secret.CodeInvalid, Subject: "after", Reason: "foreign_index", Message: "this cluster has not come to that index yet; take one from its own answers"}
+		return &secret.Error{Code: secret.CodeInvalid, Subject: "after", Reason: "foreign_index", Message: "this cluster has not reached that index yet; use an index from one of its responses"}
 	case cursor != 0 && cursor < p.feed.compactedIndex:
 		return &secret.Error{Code: secret.CodeCompacted,
-			Message: "this peer does not keep the changes since that index any more; list or read anew, then watch from the index of that answer"}
+			Message: "this peer no longer has the changes since that index; list or read again, then watch from the index of that response"}
 	}
 	var err error
 	if q.Path != "" {

@@ -173,7 +173,7 @@ func (w *writeAttempt) bindWriteIDToRequest() error {
 	return err
 }
 
-var errInvalidIdempotencyIndex = errors.New("the index of this key says nothing about the past")
+var errInvalidIdempotencyIndex = errors.New("the idempotency key has no valid index")
 
 // checkIdempotencyIndex refuses a keyed id if its index says nothing about the past.
 func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
@@ -182,13 +182,13 @@ func (w *writeAttempt) checkIdempotencyIndex(ctx context.Context) error {
 	case !id.IsIdempotencyKey:
 		return nil
 	case id.Index == 0:
-		return secret.Errorf(secret.CodeIndexRequired, "an idempotency key needs an index that was answered before the first attempt with it: for a first attempt the Spike-Index of this answer will do; keep it with the key for every retry")
+		return secret.Errorf(secret.CodeIndexRequired, "an idempotency key needs a Spike-Index from before its first attempt: for a first attempt, use the Spike-Index of this response, and send the same one with every retry")
 	case id.Index > w.state.view.Index(): // this peer may only be behind
 		if err := w.refreshState(ctx); err != nil {
 			return err
 		}
 		if id.Index > w.state.view.Index() {
-			return secret.Invalid("Spike-Index", "this cluster has never answered such an index")
+			return secret.Invalid("Spike-Index", "this cluster has never returned this index")
 		}
 	}
 	return nil
@@ -408,7 +408,7 @@ func (w *writeAttempt) propose(ctx context.Context, command *fsmpb.Command) (*fs
 			result := &fsmpb.Result{}
 			if err := proto.Unmarshal(answer, result); err != nil {
 				w.mayHaveApplied = true
-				return nil, secret.Errorf(secret.CodeInternal, "the leader's answer is not understood; are all peers of one release?")
+				return nil, secret.Errorf(secret.CodeInternal, "cannot decode the leader's response; check that all peers run the same version")
 			}
 			return result, nil
 		}
@@ -474,7 +474,7 @@ func (w *writeAttempt) auditFailure(err error) error {
 func (w *writeAttempt) deniedError() *secret.Error {
 	e := accessDeniedError()
 	if w.auditedIntents > 0 {
-		e.Message = "this identity may not do that any more; a policy changed meanwhile"
+		e.Message = "this identity may not do that any more; a policy changed during the request"
 	}
 	e.Cause = errDenied
 	return e
@@ -510,24 +510,24 @@ func (w *writeAttempt) resultError(result *fsmpb.Result) error {
 		case n <= len(secrets) && secrets[n-1].Revision == 0:
 			return WithOpIndex(number, secretNotFoundError())
 		}
-		return WithOpIndex(number, secret.Errorf(secret.CodeNotFound, "there is nothing that this could change"))
+		return WithOpIndex(number, secret.Errorf(secret.CodeNotFound, "the secret has no version that this operation could change"))
 	case fsmpb.Code_SEALED:
 		return secret.Errorf(secret.CodeSealed, "the cluster is sealed by an operator")
 	case fsmpb.Code_WINDOW_EXPIRED:
-		e := secret.Errorf(secret.CodeExpired, "the write id is too old to know whether an earlier attempt was made: if there was none, ask again with a new one; else read before writing again")
+		e := secret.Errorf(secret.CodeExpired, "the write id is too old to know whether an earlier attempt was made: if there was none, retry with a new id; otherwise read before writing again")
 		if w.mayHaveOtherAttempt() {
 			e.Code, e.Reason = secret.CodeOutcomeUnknown, secret.ReasonExpired
 		}
 		return e
 	case fsmpb.Code_WRITE_ID_REUSED:
-		return finalCopy(secret.Invalid("write id", "it was used for another request"))
+		return finalCopy(secret.Invalid("write id", "this id was already used for another request"))
 	case fsmpb.Code_REFUSED:
 		return earlierRefusalError(result.Refusal)
 	case fsmpb.Code_TOO_LARGE:
 		return WithOpIndex(number, secret.Errorf(secret.CodeTooLarge, "the secret is larger than the cluster allows"))
 	case fsmpb.Code_QUOTA_FULL:
 		return WithOpIndex(number, &secret.Error{Code: secret.CodeFull, Reason: ReasonQuota,
-			Message: "the quota of this part of the tree is used up; purge what is not needed, or have an administrator raise it"})
+			Message: "the quota for this path is used up; purge what is not needed, or have an administrator raise it"})
 	case fsmpb.Code_STATE_FULL:
 		return secret.Errorf(secret.CodeFull, "the cluster's state has reached its limit; purge what is not needed or raise state_limit_bytes")
 	case fsmpb.Code_NOT_FOUNDED:

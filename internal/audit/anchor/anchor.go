@@ -82,12 +82,12 @@ func (a *Service) Reconcile(ctx context.Context) error {
 	if good {
 		return nil
 	}
-	fault := "the chain was broken before this start: its tail was cut, or it was exchanged; run 'spikectl audit verify DIRECTORY', and find out who did it"
+	fault := "the audit log was truncated or replaced before this peer started; run 'spikectl audit verify DIRECTORY', and find out who changed it"
 	if a.log.IsNew() {
-		fault = fmt.Sprintf("the previous audit log is not here: the cluster had seen %d records, and a new log was begun after them; "+
+		fault = fmt.Sprintf("the previous audit log is missing: the cluster had seen %d records, and a new log was started after them; "+
 			"keep the old one if you have it; otherwise find out where it went", count)
 	}
-	a.logger.Error("the audit log of this peer does not contain the point that the cluster has anchored; the break is recorded", "fault", fault)
+	a.logger.Error("this peer's audit log lacks the last record that the cluster confirmed; recorded a break in the hash chain", "fault", fault)
 	a.chainMismatch.Store(&fault)
 	return nil
 }
@@ -114,7 +114,7 @@ func (a *Service) Run(life context.Context) {
 		cancel()
 		if err != nil {
 			a.failed.Add(1)
-			a.logger.Debug("the audit log could not be anchored; it is tried again", "error", err)
+			a.logger.Debug("failed to record the audit log's latest hash in the cluster; retrying", "error", err)
 			continue
 		}
 		a.accepted.Add(1)

@@ -44,7 +44,7 @@ func ParseOutput(name string) (Output, error) {
 			return syslog.Dial(network, address, syslog.LOG_INFO|syslog.LOG_AUTHPRIV, "spike-audit")
 		}, nil
 	}
-	return nil, errors.New("it is not stdout, syslog, syslog+tcp://HOST:PORT or syslog+udp://HOST:PORT")
+	return nil, errors.New("must be stdout, syslog, syslog+tcp://HOST:PORT or syslog+udp://HOST:PORT")
 }
 
 func openStdout() (io.WriteCloser, error) {
@@ -89,7 +89,7 @@ func (f *Forwarder) run(life context.Context, output Output, logger *slog.Logger
 		more = wait.Sleep(life, pollInterval)
 		err := f.tail.Read(send)
 		if err != nil && !failing {
-			logger.Warn("audit records could not be sent to the log collector; retrying", "error", err)
+			logger.Warn("failed to send audit records to the log collector; retrying", "error", err)
 		}
 		failing = err != nil
 	}

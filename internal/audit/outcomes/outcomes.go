@@ -52,7 +52,7 @@ func decodeWriteID(text string) (*fsmpb.WriteID, error) {
 		return nil, err
 	}
 	if len(id.Id) != 16 {
-		return nil, fmt.Errorf("a write id has 16 bytes, not %d", len(id.Id))
+		return nil, fmt.Errorf("a write id must be 16 bytes long, not %d", len(id.Id))
 	}
 	return id, nil
 }
@@ -106,7 +106,7 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 func (t *Tracker) Run(life context.Context, dir string, count uint64) {
 	found, err := audit.FindUnfinishedWrites(dir, count)
 	if err != nil {
-		t.logger.Error("outcomes of changes before this start may be missing in the audit log", "error", err)
+		t.logger.Error("failed to scan the audit log for unfinished writes; outcomes from before this start may be missing", "error", err)
 	}
 	for _, u := range found {
 		t.Track(u)

@@ -152,7 +152,7 @@ func (s *Searcher) Search(ctx context.Context, q types.AuditSearchRequest, names
 	if q.Next == "" {
 		sources = s.initialSources(query)
 	} else if json.Unmarshal([]byte(q.Next), &sources) != nil {
-		return answer, secret.Invalid("next", "it is not from the previous answer")
+		return answer, secret.Invalid("next", "must be the page cursor from the previous response")
 	}
 	active := min(len(sources), maxSources)
 	results := make([]sourcePage, active)

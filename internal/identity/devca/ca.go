@@ -139,7 +139,7 @@ func (c *ca) save(file string) error {
 	data := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
 	data = append(data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.cert.Raw})...)
 	if err := durable.Replace(file, data); err != nil {
-		return fmt.Errorf("devca: cannot keep the authority's key: %w", err)
+		return fmt.Errorf("devca: cannot save the authority's key: %w", err)
 	}
 	return nil
 }

@@ -76,7 +76,7 @@ func Serve(ctx context.Context, o Options) (*Authority, error) {
 		return nil, fmt.Errorf("devca: trust domain %q: %w", o.TrustDomain, err)
 	}
 	if o.TTL < 0 || (o.TTL > 0 && o.TTL < time.Second) {
-		return nil, fmt.Errorf("devca: an SVID life of %s is too short: X.509 counts in seconds", o.TTL)
+		return nil, fmt.Errorf("devca: an SVID lifetime of %s is too short: X.509 counts in seconds", o.TTL)
 	}
 	if o.TTL == 0 {
 		o.TTL = DefaultTTL

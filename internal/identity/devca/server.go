@@ -91,7 +91,7 @@ func listen(path string) (net.Listener, error) {
 	}
 	if info, err := os.Lstat(path); err == nil {
 		if info.Mode()&os.ModeSocket == 0 {
-			return nil, fmt.Errorf("devca: %s is in the way and is not a socket", path)
+			return nil, fmt.Errorf("devca: %s already exists and is not a socket", path)
 		}
 		if err := os.Remove(path); err != nil {
 			return nil, fmt.Errorf("devca: cannot replace a stale socket: %w", err)
@@ -216,7 +216,7 @@ func (w *socketServer) streamUpdates(ctx context.Context, send func(*workload.X5
 		select {
 		case <-renewed:
 		case <-w.done:
-			return status.Error(codes.Unavailable, "the authority stops")
+			return status.Error(codes.Unavailable, "the development authority is shutting down")
 		case <-ctx.Done():
 			return ctx.Err()
 		}

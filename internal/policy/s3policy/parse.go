@@ -25,7 +25,7 @@ const (
 // Errors have secret.CodeInvalid or secret.CodeTooLarge, and may quote the text.
 func Parse(text []byte) (*Policy, error) {
 	if len(text) > MaxBytes {
-		return nil, secret.Errorf(secret.CodeTooLarge, "a policy has at most %d bytes", MaxBytes)
+		return nil, secret.Errorf(secret.CodeTooLarge, "a policy must not exceed %d bytes", MaxBytes)
 	}
 	if !utf8.Valid(text) {
 		return nil, invalidErrorf("the policy is not UTF-8")
@@ -63,7 +63,7 @@ func Parse(text []byte) (*Policy, error) {
 }
 
 func (s *statement) parse(raw json.RawMessage) error {
-	fields, err := readObject("it", raw,
+	fields, err := readObject("the statement", raw,
 		"Sid", "Effect", "Principal", "Action", "Resource", "Condition")
 	if err != nil {
 		return err

@@ -65,7 +65,7 @@ func (t *Translation) addStatement(name string, s statement) error {
 		case c.key != "aws:securetransport":
 			conditions = append(conditions, c)
 		case !c.isMet([]string{"true"}, s.effect):
-			ignore("it never applies, because Nexus always uses TLS")
+			ignore("the statement never applies, because Nexus always uses TLS")
 			return nil
 		}
 	}
@@ -144,7 +144,7 @@ func listablePrefixes(conditions []condition, granted secret.Permission) ([]stri
 	isClosed := func(prefix string) bool { return !strings.HasSuffix(prefix, "*") }
 	if len(conditions) > 1 || granted != secret.List || c.key != "s3:prefix" ||
 		c.operator != "StringLike" || slices.ContainsFunc(c.values, isClosed) {
-		return nil, invalidErrorf("Nexus cannot enforce its Condition; it knows only StringLike on " +
+		return nil, invalidErrorf("Nexus cannot enforce this Condition; it supports only StringLike on " +
 			`s3:prefix, ending in "*", for s3:ListBucket alone`)
 	}
 	return c.values, nil

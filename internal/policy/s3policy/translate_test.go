@@ -53,7 +53,7 @@ func TestNexusDecidesAsTheDocumentDoes(t *testing.T) {
 		p := parse(t, statementText("Allow", id, action, "b/"+randomWord(random, "ä./**?")),
 			statementText("Allow", id, "s3:List*", "b", conditionJSON("StringLike", "s3:prefix", randomWord(random, "ä/?")+"*")))
 		translation, err := p.Translate("n")
-		if err != nil && strings.Contains(err.Error(), "it matches no") { // such as "b//" or "spiffe://td/.."
+		if err != nil && strings.Contains(err.Error(), "the pattern matches no") { // such as "b//" or "spiffe://td/.."
 			continue
 		}
 		if err != nil {

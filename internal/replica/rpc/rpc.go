@@ -27,7 +27,7 @@ type Transport interface {
 const ToLeader = "@leader"
 
 // ErrNoResponse means that no answer came. The peer may or may not have carried out the call.
-var ErrNoResponse = errors.New("the peer does not answer")
+var ErrNoResponse = errors.New("the peer does not respond")
 
 // envelope is the answer to a call: an error, or a value.
 type envelope[A any] struct {
@@ -52,7 +52,7 @@ func Call[Q, A any](ctx context.Context, link Transport, to, kind string, q Q) (
 		return a.Result, fmt.Errorf("%w: %w", ErrNoResponse, err)
 	}
 	if err := json.Unmarshal(raw, &a); err != nil {
-		return a.Result, fmt.Errorf("the answer of a peer: %w", err)
+		return a.Result, fmt.Errorf("failed to decode the peer's response: %w", err)
 	}
 	if a.Code != "" {
 		return a.Result, &secret.Error{Code: a.Code, Subject: a.Subject, Message: a.Message, Reason: a.Reason}
@@ -65,7 +65,7 @@ func Handle[Q, A any](link Transport, kind string, do func(context.Context, Q) (
 	link.Handle(kind, func(ctx context.Context, payload []byte) ([]byte, error) {
 		var q Q
 		if err := json.Unmarshal(payload, &q); err != nil {
-			return nil, errors.New("not a call of this kind")
+			return nil, errors.New("failed to decode the peer's request")
 		}
 		var a envelope[A]
 		var err error
@@ -89,7 +89,7 @@ func CallNoResult[Q any](ctx context.Context, link Transport, id, kind string, q
 		refused.Subject = id
 	}
 	if errors.Is(err, ErrNoResponse) && secret.CodeOf(err) != secret.CodeNotFound {
-		return &secret.Error{Code: secret.CodeConflict, Subject: id, Reason: "does_not_answer", Message: "the peer does not answer; " + otherwise, Cause: err}
+		return &secret.Error{Code: secret.CodeConflict, Subject: id, Reason: "does_not_answer", Message: "the peer does not respond; " + otherwise, Cause: err}
 	}
 	return err
 }
