@@ -5,9 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
-	"time"
 
-	"github.com/spike-ha/spike-ha/internal/measure"
+	"github.com/prometheus/client_golang/prometheus"
 )
 
 // Result is the outcome of a proposal that was applied.
@@ -35,7 +34,7 @@ func (n *Node) Propose(ctx context.Context, command []byte) (Result, error) {
 	ctx, cancel := n.withDefaultTimeout(ctx)
 	defer cancel()
 	said := &n.queue.stats
-	defer said.latency.Since(time.Now())
+	defer prometheus.NewTimer(said.latency).ObserveDuration()
 	said.bytes.Add(uint64(len(command)))
 	it := newProposal(command, false)
 	if err := n.queue.add(it); err != nil {
@@ -91,6 +90,6 @@ func newProposal(command []byte, remote bool) *proposal {
 // proposalStats counts the answers that proposers at this peer got. Safe for concurrent use.
 type proposalStats struct {
 	applied, refused, unknown atomic.Uint64
-	bytes                     atomic.Uint64     // total size of the commands
-	latency                   measure.Histogram // time until the answer
+	bytes                     atomic.Uint64        // total size of the commands
+	latency                   prometheus.Histogram // time until the answer
 }

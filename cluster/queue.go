@@ -13,6 +13,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
+	"github.com/spike-ha/spike-ha/internal/metrics"
 )
 
 // proposalQueue collects proposals into batches. A leader writes a batch as one Raft entry. Another peer
@@ -45,7 +46,9 @@ const maxBatchBytes = 256 << 10
 const minLinkBytesPerSecond = 64 << 10
 
 func newProposalQueue(n *Node) *proposalQueue {
-	return &proposalQueue{n: n, wake: make(chan struct{}, 1), slots: make(chan struct{}, maxBatchesInFlight)}
+	q := &proposalQueue{n: n, wake: make(chan struct{}, 1), slots: make(chan struct{}, maxBatchesInFlight)}
+	q.stats.latency = metrics.NewLatencyHistogram("spike_raft_proposal_seconds", "Time until a Raft proposal was committed and applied.")
+	return q
 }
 
 func (q *proposalQueue) add(items ...*proposal) error {

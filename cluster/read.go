@@ -9,10 +9,11 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
-	"github.com/spike-ha/spike-ha/internal/measure"
+	"github.com/spike-ha/spike-ha/internal/metrics"
 )
 
 // WaitRead waits until a read from this peer's state machine is linearizable. It returns an index
@@ -86,8 +87,8 @@ type readIndexer struct {
 
 	slowVoters slowVoterSet // voters
 
-	latency  measure.Histogram // time until the leader answered
-	failures atomic.Uint64     // questions to the leader that failed
+	latency  prometheus.Histogram // time until the leader answered
+	failures atomic.Uint64        // questions to the leader that failed
 
 	mu                sync.Mutex // guards the rest
 	lastCommandCache  struct{ commit, lastCommandIndex uint64 }
@@ -97,6 +98,7 @@ type readIndexer struct {
 
 func newReadIndexer(n *Node) *readIndexer {
 	r := &readIndexer{n: n}
+	r.latency = metrics.NewLatencyHistogram("spike_raft_read_round_seconds", "Duration of this peer's read-index requests; many reads share one.")
 	r.leaderQueries = newReadIndexBatcher(n, r.fetchReadIndex)
 	r.quorumChecks = newReadIndexBatcher(n, r.confirmLeadership)
 	return r
@@ -106,7 +108,7 @@ func newReadIndexer(n *Node) *readIndexer {
 func (r *readIndexer) fetchReadIndex(ctx context.Context) (uint64, error) {
 	begun := time.Now()
 	index, err := r.fetchReadIndexOnce(ctx)
-	r.latency.Since(begun)
+	r.latency.Observe(time.Since(begun).Seconds())
 	if err != nil {
 		r.failures.Add(1)
 	}

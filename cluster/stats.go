@@ -2,10 +2,10 @@ package cluster
 
 import (
 	"github.com/hashicorp/raft"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/internal/connlimit"
-	"github.com/spike-ha/spike-ha/internal/measure"
 )
 
 // Stats are the counters of this peer since it started. They only grow, except for the values that
@@ -15,13 +15,9 @@ type Stats struct {
 	LeaderChanges uint64 // times that this peer learnt of a leader, a new or the same one
 	DiskStalls    uint64 // writes to the log that took longer than Timing.DiskStall
 
-	Applied, Refused, Unknown uint64               // proposals made at this peer, by outcome
-	ProposedBytes             uint64               // total size of their commands
-	Proposals                 measure.Distribution // time from a proposal to its answer
-	// Time of the read-index rounds that this peer asked for.
-	ReadIndexRounds   measure.Distribution
-	ReadIndexFailures uint64               // rounds among them that failed
-	Apply             measure.Distribution // time that the state machine took for an entry
+	Applied, Refused, Unknown uint64 // proposals made at this peer, by outcome
+	ProposedBytes             uint64 // total size of their commands
+	ReadIndexFailures         uint64 // read-index rounds that this peer asked for and that failed
 
 	Connections connlimit.Stats // of the peer port
 
@@ -42,11 +38,16 @@ func (n *Node) Stats() Stats {
 	installed, installFailures := n.transport.InstallStats()
 	return Stats{
 		Elections: n.leaderNotifier.elections.Load(), LeaderChanges: n.leaderNotifier.leaderChanges.Load(), DiskStalls: n.watchdogStats.diskStalls.Load(),
-		Applied: said.applied.Load(), Refused: said.refused.Load(), Unknown: said.unknown.Load(), ProposedBytes: said.bytes.Load(), Proposals: said.latency.Read(),
-		ReadIndexRounds: n.readIndex.latency.Read(), ReadIndexFailures: n.readIndex.failures.Load(), Apply: n.fsm.ApplyLatency(),
-		SnapshotsTaken: n.snapshotsTaken.Read(), SnapshotsInstalled: installed, SnapshotFailures: n.snapshotFailures.Load(), InstallFailures: installFailures,
+		Applied: said.applied.Load(), Refused: said.refused.Load(), Unknown: said.unknown.Load(), ProposedBytes: said.bytes.Load(),
+		ReadIndexFailures: n.readIndex.failures.Load(),
+		SnapshotsTaken:    n.snapshotsTaken.Read(), SnapshotsInstalled: installed, SnapshotFailures: n.snapshotFailures.Load(), InstallFailures: installFailures,
 		Connections: n.mux.ConnStats(),
 	}
+}
+
+// Histograms returns the latencies of proposals, of read-index rounds and of applying entries.
+func (n *Node) Histograms() []prometheus.Histogram {
+	return []prometheus.Histogram{n.queue.stats.latency, n.readIndex.latency, n.fsm.ApplyLatency()}
 }
 
 // CheckAlive returns an error when this peer stands still until it is started again: it has stopped by

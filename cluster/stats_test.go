@@ -5,7 +5,27 @@ import (
 	"errors"
 	"testing"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 )
+
+// sampleCounts returns the number of observations in each histogram of n, by name.
+func sampleCounts(t *testing.T, n *Node) map[string]uint64 {
+	t.Helper()
+	registry := prometheus.NewRegistry()
+	for _, h := range n.Histograms() {
+		registry.MustRegister(h)
+	}
+	families, err := registry.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	counts := map[string]uint64{}
+	for _, f := range families {
+		counts[f.GetName()] = f.GetMetric()[0].GetHistogram().GetSampleCount()
+	}
+	return counts
+}
 
 // The counters change with the events: proposals by outcome, rounds, applied entries, elections,
 // snapshots.
@@ -16,6 +36,7 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 	c.startAll()
 	l, f := c.leader(), c.follower()
 	before, there := f.Stats(), l.Stats()
+	countsBefore := sampleCounts(t, f)
 	for range 3 {
 		c.propose(f, "abc")
 	}
@@ -26,11 +47,12 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 		t.Fatal(err)
 	}
 	s := f.Stats()
-	if s.Applied-before.Applied != 3 || s.ProposedBytes-before.ProposedBytes != 9 || s.Proposals.Count()-before.Proposals.Count() != 3 || s.Refused != 0 || s.Unknown != 0 {
+	if s.Applied-before.Applied != 3 || s.ProposedBytes-before.ProposedBytes != 9 || s.Refused != 0 || s.Unknown != 0 {
 		t.Errorf("proposals: %+v, before %+v", s, before)
 	}
-	if s.ReadIndexRounds.Count() <= before.ReadIndexRounds.Count() || s.Apply.Count() <= before.Apply.Count() {
-		t.Errorf("%d rounds, %d entries; before %d, %d", s.ReadIndexRounds.Count(), s.Apply.Count(), before.ReadIndexRounds.Count(), before.Apply.Count())
+	const proposals, rounds, entries = "spike_raft_proposal_seconds", "spike_raft_read_round_seconds", "spike_raft_apply_seconds"
+	if counts := sampleCounts(t, f); counts[proposals]-countsBefore[proposals] != 3 || counts[rounds] <= countsBefore[rounds] || counts[entries] <= countsBefore[entries] {
+		t.Errorf("histograms: %v, before %v", counts, countsBefore)
 	}
 	if now := l.Stats(); now.Applied != there.Applied || now.Elections == 0 || now.LeaderChanges == 0 || s.LeaderChanges == 0 {
 		t.Errorf("the leader: %+v, before %+v", now, there)

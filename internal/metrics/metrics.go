@@ -117,6 +117,15 @@ func (s Sink) Counter(name, help string, value uint64, labels ...string) {
 	s.send(prometheus.CounterValue, name, help, float64(value), labels)
 }
 
+// LatencyBuckets are the upper bounds of all histograms, in seconds. They range from a read from memory to the time
+// after which clients give up.
+var LatencyBuckets = []float64{.00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10}
+
+// NewLatencyHistogram returns a histogram of durations in seconds. Its owner sends it to the Sink of each scrape.
+func NewLatencyHistogram(name, help string) prometheus.Histogram {
+	return prometheus.NewHistogram(prometheus.HistogramOpts{Name: name, Help: help, Buckets: LatencyBuckets})
+}
+
 // Histogram sends a distribution of durations.
 func (s Sink) Histogram(name, help string, d measure.Distribution, labels ...string) {
 	desc, values := newDesc(name, help, labels)

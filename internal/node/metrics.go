@@ -103,9 +103,9 @@ func (m collector) collectRaft(s metrics.Sink, status cluster.Status) {
 	s.Counter("spike_raft_proposals_total", proposals, stats.Refused, "outcome", "refused")
 	s.Counter("spike_raft_proposals_total", proposals, stats.Unknown, "outcome", "unknown")
 	s.Counter("spike_raft_proposed_bytes_total", "Bytes of Raft proposals at this peer.", stats.ProposedBytes)
-	s.Histogram("spike_raft_proposal_seconds", "Time until a Raft proposal was committed and applied.", stats.Proposals)
-	s.Histogram("spike_raft_apply_seconds", "Time that the state machine took for an entry.", stats.Apply)
-	s.Histogram("spike_raft_read_round_seconds", "Duration of this peer's read-index requests; many reads share one.", stats.ReadIndexRounds)
+	for _, histogram := range n.cluster.Histograms() {
+		s <- histogram
+	}
 	s.Counter("spike_raft_read_round_failures_total", "Read-index requests that failed.", stats.ReadIndexFailures)
 	const (
 		snapshots = "Raft snapshots taken by this peer or installed from the leader."

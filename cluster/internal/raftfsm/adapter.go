@@ -15,10 +15,11 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
-	"github.com/spike-ha/spike-ha/internal/measure"
+	"github.com/spike-ha/spike-ha/internal/metrics"
 )
 
 // ErrStopped: the state machine refused an entry or a snapshot, and the peer stops.
@@ -58,7 +59,7 @@ type Adapter struct {
 	stateMachine    StateMachine
 	fail            func(error) // stops the peer
 	onConfiguration func(index uint64, c raft.Configuration)
-	applyLatency    measure.Histogram // time that sm took for entries
+	applyLatency    prometheus.Histogram
 
 	stopped bool // owned by the library's goroutine
 	term    uint64
@@ -78,7 +79,8 @@ type waiter struct {
 // New returns a Adapter for the empty state machine sm. fail must stop the peer. configured gets
 // each committed configuration from the library; it may be nil when the library does not run.
 func New(sm StateMachine, fail func(error), configured func(index uint64, c raft.Configuration)) *Adapter {
-	return &Adapter{stateMachine: sm, fail: fail, onConfiguration: configured}
+	latency := metrics.NewLatencyHistogram("spike_raft_apply_seconds", "Time that the state machine took to apply a Raft entry.")
+	return &Adapter{stateMachine: sm, fail: fail, onConfiguration: configured, applyLatency: latency}
 }
 
 // StoreConfiguration implements raft.ConfigurationStore.
@@ -98,7 +100,7 @@ func (m *Adapter) Applied() uint64 { return m.applied.Load() }
 func (m *Adapter) ApplySeq() uint64 { return m.applySeq.Load() }
 
 // ApplyLatency returns how long the state machine took for entries.
-func (m *Adapter) ApplyLatency() measure.Distribution { return m.applyLatency.Read() }
+func (m *Adapter) ApplyLatency() prometheus.Histogram { return m.applyLatency }
 
 // Apply implements raft.FSM. It returns a *Result.
 func (m *Adapter) Apply(l *raft.Log) any {
@@ -113,7 +115,7 @@ func (m *Adapter) Apply(l *raft.Log) any {
 	m.applySeq.Add(1)
 	begun := time.Now()
 	results, err := m.stateMachine.Apply(l.Index, l.Term, commands)
-	m.applyLatency.Since(begun)
+	m.applyLatency.Observe(time.Since(begun).Seconds())
 	m.applySeq.Add(1)
 	if err == nil && len(results) != len(commands) {
 		err = fmt.Errorf("the state machine returned %d results for %d commands", len(results), len(commands))
