@@ -18,25 +18,29 @@ type Action struct {
 	Handle func(ctx context.Context, r store.Request, decode func(any) error) (any, error)
 }
 
-// defaultTimeout bounds an action whose rule sets no other bound.
+// defaultTimeout bounds an action whose spec sets no other bound.
 const defaultTimeout = 5 * time.Second
 
-// actionSpec defines which roles may ask for an action, and what the audit log says about it.
+// actionSpec defines the route of an action, which roles may ask for it, and what the audit log says about it.
 type actionSpec[Q any] struct {
+	route   string
+	method  string // only for readAction; all other actions use POST
 	op      string // name of the action in the audit log
 	roles   []secret.Role
-	timeout time.Duration // time limit; 0 means patience
+	timeout time.Duration // time limit; 0 means defaultTimeout
 	// describe returns the text that describes the request in the audit log, and an error if the
 	// request is invalid. Optional.
 	describe func(Q) (detail string, invalid error)
+	// object returns the name that the request is about. Only readActionWithBody uses it.
+	object func(Q) string
 }
 
 // wiper is a request that contains a secret.
 type wiper interface{ Wipe() }
 
 // writeAction returns an action that changes the cluster.
-func writeAction[Q, A any](a *Service, route string, rule actionSpec[Q], do func(context.Context, Q) (A, error)) Action {
-	return Action{route, http.MethodPost, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
+func writeAction[Q, A any](a *Service, spec actionSpec[Q], do func(context.Context, Q) (A, error)) Action {
+	return Action{Route: spec.route, Method: http.MethodPost, Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
 		var q Q
 		if err := decode(&q); err != nil {
 			return nil, err
@@ -44,45 +48,44 @@ func writeAction[Q, A any](a *Service, route string, rule actionSpec[Q], do func
 		if secret, ok := any(&q).(wiper); ok {
 			defer secret.Wipe()
 		}
-		return runAudited(ctx, a, r, rule, q, do)
+		return runAudited(ctx, a, r, spec, q, do)
 	}}
 }
 
-// writeActionNoResult returns a change without an answer.
-func writeActionNoResult[Q any](a *Service, route string, rule actionSpec[Q], do func(context.Context, Q) error) Action {
-	return writeAction(a, route, rule, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, do(ctx, q) })
+// writeActionNoResult returns a writeAction with an empty response.
+func writeActionNoResult[Q any](a *Service, spec actionSpec[Q], do func(context.Context, Q) error) Action {
+	return writeAction(a, spec, func(ctx context.Context, q Q) (struct{}, error) { return struct{}{}, do(ctx, q) })
 }
 
 // readAction returns an action that changes nothing.
-func readAction[A any](a *Service, method, route, op string, roles []secret.Role, do func(context.Context) (A, error)) Action {
-	return Action{route, method, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
-		if method == http.MethodPost {
+func readAction[A any](a *Service, spec actionSpec[struct{}], do func(context.Context) (A, error)) Action {
+	return Action{Route: spec.route, Method: spec.method, Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
+		if spec.method == http.MethodPost {
 			if err := decode(&struct{}{}); err != nil {
 				return nil, err
 			}
 		}
 		ctx, cancel := context.WithTimeout(ctx, defaultTimeout)
 		defer cancel()
-		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: op, Roles: roles}); err != nil {
+		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: spec.op, Roles: spec.roles}); err != nil {
 			return nil, err
 		}
 		return do(ctx)
 	}}
 }
 
-// readActionWithBody returns a question that has a request. Its record has the object of the request, and the
-// detail that about returns.
-func readActionWithBody[Q, A any](a *Service, route string, rule actionSpec[Q], object func(Q) string,
-	do func(context.Context, store.Request, Q) (A, error)) Action {
-	return Action{route, http.MethodPost, func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
+// readActionWithBody returns a readAction that has a request body. Its record has the object of the request, and the
+// detail that describe returns.
+func readActionWithBody[Q, A any](a *Service, spec actionSpec[Q], do func(context.Context, store.Request, Q) (A, error)) Action {
+	return Action{Route: spec.route, Method: http.MethodPost, Handle: func(ctx context.Context, r store.Request, decode func(any) error) (any, error) {
 		var q Q
 		if err := decode(&q); err != nil {
 			return nil, err
 		}
-		ctx, cancel := context.WithTimeout(ctx, cmp.Or(rule.timeout, defaultTimeout))
+		ctx, cancel := context.WithTimeout(ctx, cmp.Or(spec.timeout, defaultTimeout))
 		defer cancel()
-		detail, invalid := rule.describe(q)
-		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: rule.op, Roles: rule.roles, Object: object(q), Detail: detail}); err != nil {
+		detail, invalid := spec.describe(q)
+		if err := a.cfg.Store.AuthorizeAdminRead(r, store.AdminOp{Op: spec.op, Roles: spec.roles, Object: spec.object(q), Detail: detail}); err != nil {
 			return nil, err
 		}
 		if invalid != nil {
@@ -114,13 +117,13 @@ func (a *Service) detachContext(ctx context.Context, limit time.Duration) (conte
 
 // runAudited has the door authorise and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
-func runAudited[Q, A any](ctx context.Context, a *Service, r store.Request, rule actionSpec[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
-	ctx, cancel := a.detachContext(ctx, cmp.Or(rule.timeout, defaultTimeout))
+func runAudited[Q, A any](ctx context.Context, a *Service, r store.Request, spec actionSpec[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
+	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultTimeout))
 	defer cancel()
-	act := store.AdminOp{Op: rule.op, Roles: rule.roles}
+	act := store.AdminOp{Op: spec.op, Roles: spec.roles}
 	var invalid error
-	if rule.describe != nil {
-		act.Detail, invalid = rule.describe(q)
+	if spec.describe != nil {
+		act.Detail, invalid = spec.describe(q)
 	}
 	err = a.cfg.Store.RunAdminOp(r, &act, func() (err error) {
 		if invalid == nil {

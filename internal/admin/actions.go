@@ -37,51 +37,175 @@ const (
 	restoreTimeout = 8 * time.Second
 )
 
-var restoreShareSpec = actionSpec[types.SubmitShareRequest]{op: "operator.restore", roles: []secret.Role{secret.RoleRestore}, timeout: restoreTimeout, describe: describeShare}
+var restoreShareSpec = actionSpec[types.SubmitShareRequest]{
+	route:    types.RouteRestore,
+	op:       "operator.restore",
+	roles:    []secret.Role{secret.RoleRestore},
+	timeout:  restoreTimeout,
+	describe: describeShare,
+}
 
-// Actions returns the table of all actions whose requests and answers are JSON.
+// Actions returns the table of all actions whose requests and responses are JSON.
 func (a *Service) Actions() []Action {
-	custody, backup, members := a.cfg.KeyManager, a.cfg.Backup, a.cfg.Members
+	return slices.Concat(a.clusterActions(), a.sealActions(), a.keyActions(), a.snapshotActions(), a.memberActions())
+}
+
+func (a *Service) clusterActions() []Action {
 	return []Action{
-		readAction(a, http.MethodGet, types.RouteStatus, "cluster.status", statusRoles, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
-		writeActionNoResult(a, types.RouteInit, actionSpec[types.InitRequest]{op: "cluster.initialise", roles: bootstrapRoles, describe: describeInit}, custody.Initialize),
-
-		writeAction(a, types.RouteRecover, actionSpec[types.RecoverRequest]{op: "operator.recover", roles: recoveryRoles, describe: describeRecover}, custody.RecoveryFiles),
-		writeActionNoResult(a, types.RouteRecoverWritten, actionSpec[types.RecoveryWrittenRequest]{op: "operator.recover.written", roles: recoveryRoles, describe: describeRecoveryWritten}, custody.MarkRecoveryWritten),
-		writeAction(a, types.RouteRestore, restoreShareSpec, custody.SubmitRecoveryShare),
-		writeActionNoResult(a, types.RouteSeal, actionSpec[types.SealRequest]{op: "operator.seal", roles: superuserRoles, describe: describeSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, true, q) }),
-		writeActionNoResult(a, types.RouteUnseal, actionSpec[types.SealRequest]{op: "operator.unseal", roles: superuserRoles, describe: describeSeal}, func(ctx context.Context, q types.SealRequest) error { return custody.SetSealed(ctx, false, q) }),
-
-		readAction(a, http.MethodGet, types.RouteKeys, "key.status", readerRoles, custody.KeyStatus),
-		writeActionNoResult(a, types.RouteKeyRotate, actionSpec[types.RotateRequest]{op: "key.rotate", roles: superuserRoles, describe: describeRotate}, custody.RotateKeys),
-		writeAction(a, types.RouteKeyPrune, actionSpec[types.PruneKeysRequest]{op: "key.prune", roles: superuserRoles, describe: describePrune}, custody.PruneKeys),
-		writeActionNoResult(a, types.RouteKeyRekey, actionSpec[types.RekeyRequest]{op: "key.rekey", roles: superuserRoles, timeout: rekeyTimeout, describe: describeRekey}, custody.Rekey),
-		writeAction(a, types.RouteKeyRekeyCancel, actionSpec[struct{}]{op: "key.rekey.cancel", roles: superuserRoles}, func(ctx context.Context, _ struct{}) (types.CancelRekeyResponse, error) {
-			return custody.CancelRekey(ctx)
-		}),
-		readAction(a, http.MethodGet, types.RouteKeepers, "keeper.list", readerRoles, func(ctx context.Context) (types.KeepersResponse, error) { return custody.ListKeepers(ctx, false) }),
-		readAction(a, http.MethodPost, types.RouteKeepersVerify, "keeper.verify", readerRoles, func(ctx context.Context) (types.KeepersResponse, error) { return custody.ListKeepers(ctx, true) }),
-
-		readActionWithBody(a, types.RouteAuditSearch, actionSpec[types.AuditSearchRequest]{op: "audit.search", roles: auditorRoles, timeout: searchTimeout, describe: describeSearch},
-			func(q types.AuditSearchRequest) string { return q.Path }, a.searchAudit),
-
-		readAction(a, http.MethodGet, types.RouteSnapshots, "snapshot.schedule", readerRoles, backup.Schedule),
-		writeAction(a, types.RouteSnapshotSave, actionSpec[types.JobRequest]{op: "snapshot.save", roles: superuserRoles, timeout: jobWaitTimeout, describe: describeJob("snapshot ")}, backup.Save),
-		writeAction(a, types.RouteSnapshotDrill, actionSpec[types.JobRequest]{op: "snapshot.drill", roles: superuserRoles, timeout: jobWaitTimeout, describe: describeJob("drill ")}, backup.Drill),
-
-		writeActionNoResult(a, types.RouteMemberAdd, actionSpec[types.AddMemberRequest]{op: "cluster.members.add", roles: superuserRoles, describe: describeAddMember}, members.Add),
-		writeActionNoResult(a, types.RouteMemberPromote, memberActionSpec("promote"), members.Promote),
-		writeActionNoResult(a, types.RouteMemberDemote, memberActionSpec("demote"), members.Demote),
-		writeActionNoResult(a, types.RouteMemberRemove, memberActionSpec("remove"), members.Remove),
-		writeActionNoResult(a, types.RouteMemberTransfer, actionSpec[types.MemberRequest]{op: "cluster.members.transfer", roles: superuserRoles, describe: describeMember}, members.Transfer),
-		writeActionNoResult(a, types.RouteMemberDrain, memberActionSpec("drain"), members.Drain),
-		writeActionNoResult(a, types.RouteMemberUndrain, memberActionSpec("undrain"), members.Undrain),
+		readAction(a, actionSpec[struct{}]{
+			route:  types.RouteStatus,
+			method: http.MethodGet,
+			op:     "cluster.status",
+			roles:  statusRoles,
+		}, func(ctx context.Context) (types.Status, error) { return a.cfg.Status(ctx), nil }),
+		writeActionNoResult(a, actionSpec[types.InitRequest]{
+			route:    types.RouteInit,
+			op:       "cluster.initialise",
+			roles:    bootstrapRoles,
+			describe: describeInit,
+		}, a.cfg.KeyManager.Initialize),
+		readActionWithBody(a, actionSpec[types.AuditSearchRequest]{
+			route:    types.RouteAuditSearch,
+			op:       "audit.search",
+			roles:    auditorRoles,
+			timeout:  searchTimeout,
+			describe: describeSearch,
+			object:   func(q types.AuditSearchRequest) string { return q.Path },
+		}, a.searchAudit),
 	}
 }
 
-// memberActionSpec returns the rule for a change of one named member.
-func memberActionSpec(change string) actionSpec[types.MemberRequest] {
-	return actionSpec[types.MemberRequest]{op: "cluster.members." + change, roles: superuserRoles, describe: func(q types.MemberRequest) (string, error) {
+func (a *Service) sealActions() []Action {
+	keys := a.cfg.KeyManager
+	return []Action{
+		writeAction(a, actionSpec[types.RecoverRequest]{
+			route:    types.RouteRecover,
+			op:       "operator.recover",
+			roles:    recoveryRoles,
+			describe: describeRecover,
+		}, keys.RecoveryFiles),
+		writeActionNoResult(a, actionSpec[types.RecoveryWrittenRequest]{
+			route:    types.RouteRecoverWritten,
+			op:       "operator.recover.written",
+			roles:    recoveryRoles,
+			describe: describeRecoveryWritten,
+		}, keys.MarkRecoveryWritten),
+		writeAction(a, restoreShareSpec, keys.SubmitRecoveryShare),
+		writeActionNoResult(a, actionSpec[types.SealRequest]{
+			route:    types.RouteSeal,
+			op:       "operator.seal",
+			roles:    superuserRoles,
+			describe: describeSeal,
+		}, func(ctx context.Context, q types.SealRequest) error { return keys.SetSealed(ctx, true, q) }),
+		writeActionNoResult(a, actionSpec[types.SealRequest]{
+			route:    types.RouteUnseal,
+			op:       "operator.unseal",
+			roles:    superuserRoles,
+			describe: describeSeal,
+		}, func(ctx context.Context, q types.SealRequest) error { return keys.SetSealed(ctx, false, q) }),
+	}
+}
+
+func (a *Service) keyActions() []Action {
+	keys := a.cfg.KeyManager
+	return []Action{
+		readAction(a, actionSpec[struct{}]{
+			route:  types.RouteKeys,
+			method: http.MethodGet,
+			op:     "key.status",
+			roles:  readerRoles,
+		}, keys.KeyStatus),
+		writeActionNoResult(a, actionSpec[types.RotateRequest]{
+			route:    types.RouteKeyRotate,
+			op:       "key.rotate",
+			roles:    superuserRoles,
+			describe: describeRotate,
+		}, keys.RotateKeys),
+		writeAction(a, actionSpec[types.PruneKeysRequest]{
+			route:    types.RouteKeyPrune,
+			op:       "key.prune",
+			roles:    superuserRoles,
+			describe: describePrune,
+		}, keys.PruneKeys),
+		writeActionNoResult(a, actionSpec[types.RekeyRequest]{
+			route:    types.RouteKeyRekey,
+			op:       "key.rekey",
+			roles:    superuserRoles,
+			timeout:  rekeyTimeout,
+			describe: describeRekey,
+		}, keys.Rekey),
+		writeAction(a, actionSpec[struct{}]{
+			route: types.RouteKeyRekeyCancel,
+			op:    "key.rekey.cancel",
+			roles: superuserRoles,
+		}, func(ctx context.Context, _ struct{}) (types.CancelRekeyResponse, error) { return keys.CancelRekey(ctx) }),
+		readAction(a, actionSpec[struct{}]{
+			route:  types.RouteKeepers,
+			method: http.MethodGet,
+			op:     "keeper.list",
+			roles:  readerRoles,
+		}, func(ctx context.Context) (types.KeepersResponse, error) { return keys.ListKeepers(ctx, false) }),
+		readAction(a, actionSpec[struct{}]{
+			route:  types.RouteKeepersVerify,
+			method: http.MethodPost,
+			op:     "keeper.verify",
+			roles:  readerRoles,
+		}, func(ctx context.Context) (types.KeepersResponse, error) { return keys.ListKeepers(ctx, true) }),
+	}
+}
+
+func (a *Service) snapshotActions() []Action {
+	backup := a.cfg.Backup
+	return []Action{
+		readAction(a, actionSpec[struct{}]{
+			route:  types.RouteSnapshots,
+			method: http.MethodGet,
+			op:     "snapshot.schedule",
+			roles:  readerRoles,
+		}, backup.Schedule),
+		writeAction(a, actionSpec[types.JobRequest]{
+			route:    types.RouteSnapshotSave,
+			op:       "snapshot.save",
+			roles:    superuserRoles,
+			timeout:  jobWaitTimeout,
+			describe: describeJob("snapshot "),
+		}, backup.Save),
+		writeAction(a, actionSpec[types.JobRequest]{
+			route:    types.RouteSnapshotDrill,
+			op:       "snapshot.drill",
+			roles:    superuserRoles,
+			timeout:  jobWaitTimeout,
+			describe: describeJob("drill "),
+		}, backup.Drill),
+	}
+}
+
+func (a *Service) memberActions() []Action {
+	members := a.cfg.Members
+	return []Action{
+		writeActionNoResult(a, actionSpec[types.AddMemberRequest]{
+			route:    types.RouteMemberAdd,
+			op:       "cluster.members.add",
+			roles:    superuserRoles,
+			describe: describeAddMember,
+		}, members.Add),
+		writeActionNoResult(a, actionSpec[types.MemberRequest]{
+			route:    types.RouteMemberTransfer,
+			op:       "cluster.members.transfer",
+			roles:    superuserRoles,
+			describe: describeMember,
+		}, members.Transfer),
+		writeActionNoResult(a, memberActionSpec(types.RouteMemberPromote, "promote"), members.Promote),
+		writeActionNoResult(a, memberActionSpec(types.RouteMemberDemote, "demote"), members.Demote),
+		writeActionNoResult(a, memberActionSpec(types.RouteMemberRemove, "remove"), members.Remove),
+		writeActionNoResult(a, memberActionSpec(types.RouteMemberDrain, "drain"), members.Drain),
+		writeActionNoResult(a, memberActionSpec(types.RouteMemberUndrain, "undrain"), members.Undrain),
+	}
+}
+
+// memberActionSpec returns the spec for a change of one named member.
+func memberActionSpec(route, change string) actionSpec[types.MemberRequest] {
+	return actionSpec[types.MemberRequest]{route: route, op: "cluster.members." + change, roles: superuserRoles, describe: func(q types.MemberRequest) (string, error) {
 		detail, invalid := describeMember(q)
 		if q.ID == "" {
 			invalid = secret.Invalid("id", "a peer id is required")
