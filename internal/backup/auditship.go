@@ -6,10 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
@@ -19,7 +20,7 @@ import (
 
 const (
 	auditShipInterval   = time.Second
-	auditShipMaxBackoff = 30 * time.Second // bounds the pause after an error, before a random part
+	auditShipMaxBackoff = 30 * time.Second // longest delay after an error, before jitter
 )
 
 // runAuditShipper copies the closed files of this peer's audit log into the archive, while this peer
@@ -28,6 +29,7 @@ const (
 func (b *Service) runAuditShipper() {
 	s := &auditShipper{b: b}
 	rotated := time.Now()
+	retry := backoff.ExponentialBackOff{InitialInterval: 2 * auditShipInterval, MaxInterval: auditShipMaxBackoff, Multiplier: 2, RandomizationFactor: 0.25}
 	for delay := auditShipInterval; wait.Sleep(b.ctx, delay); {
 		if b.auditor.Sealed() {
 			continue
@@ -43,11 +45,11 @@ func (b *Service) runAuditShipper() {
 		}
 		s.updateStatus(err)
 		if err == nil {
+			retry.Reset()
 			delay = auditShipInterval
 			continue
 		}
-		delay = min(2*delay, auditShipMaxBackoff)
-		delay += rand.N(delay/2 + 1)
+		delay = retry.NextBackOff()
 	}
 }
 

@@ -116,9 +116,9 @@ type Service struct {
 	auditList        auditListCache                   // archived audit files, for searches
 }
 
-// New returns a Backup. All work ends with life.
-func New(life context.Context, cfg Config) *Service {
-	return &Service{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, auditor: cfg.Auditor, log: cfg.Logger, now: cfg.Now, ctx: life}
+// New returns a Backup. All work ends with ctx.
+func New(ctx context.Context, cfg Config) *Service {
+	return &Service{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, auditor: cfg.Auditor, log: cfg.Logger, now: cfg.Now, ctx: ctx}
 }
 
 // RegisterHandlers starts to answer the calls of other peers.

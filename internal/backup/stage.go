@@ -165,10 +165,8 @@ func (r *liveRestore) waitUntilArchived(ctx context.Context, index uint64) error
 		case time.Since(since) > shipTimeout:
 			return restoreConflictError("archive_behind", "uploads to the archive are stalled, so the data that this restore replaces would not be backed up; nothing was changed: see 'spikectl status'")
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return context.Cause(ctx)
-		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }
@@ -248,10 +246,7 @@ func (r *liveRestore) propose(ctx context.Context, command *fsmpb.Command) (*fsm
 			}
 			return nil, restoreAbortedError(err)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(50 * time.Millisecond):
-		}
+		wait.Sleep(ctx, 50*time.Millisecond)
 	}
 }
 

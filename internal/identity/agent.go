@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // retryInterval is the time between two attempts to reach an agent that is away. The defaults of the
@@ -73,10 +75,7 @@ func (a *agentWatcher) run(ctx context.Context) {
 	defer close(a.done)
 	for ctx.Err() == nil {
 		_ = a.client.WatchX509Context(ctx, a)
-		select {
-		case <-time.After(retryInterval):
-		case <-ctx.Done():
-		}
+		wait.Sleep(ctx, retryInterval)
 	}
 }
 

@@ -132,7 +132,7 @@ type Manager struct {
 }
 
 // New returns a Manager. It checks whether an operator has sealed this peer. All work ends with
-// life.
+// ctx.
 func New(ctx context.Context, cfg Config) (*Manager, error) {
 	c := &Manager{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, store: cfg.Store, log: cfg.Logger, now: cfg.Now, ctx: ctx,
 		shareCollector: seal.NewShareCollector(), wake: make(chan struct{}, 1)}

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/spike-ha/spike-ha/internal/replica"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/secret"
@@ -37,23 +39,21 @@ func (c *Manager) syncKeyring() error {
 // the keyring. It first asks the cluster whether an operator sealed it. So without a leader nothing
 // is unsealed.
 func (c *Manager) runUnseal() {
-	const least = 100 * time.Millisecond
-	pause := least
+	delays := backoff.ExponentialBackOff{InitialInterval: 200 * time.Millisecond, MaxInterval: maxUnsealBackoff, Multiplier: 2}
 	for {
 		err := c.unseal()
 		c.recordUnsealResult(err)
 		var retry <-chan time.Time // nil means: wait until something changes
 		if err != nil {
-			pause = min(pause*2, maxUnsealBackoff)
-			retry = time.After(pause)
+			retry = time.After(delays.NextBackOff())
 		} else {
-			pause = least
+			delays.Reset()
 		}
 		select {
 		case <-c.ctx.Done():
 			return
 		case <-c.wake:
-			pause = least
+			delays.Reset()
 		case <-retry:
 		}
 	}

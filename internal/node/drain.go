@@ -65,10 +65,7 @@ func (n *Node) PrepareShutdown(ctx context.Context) {
 	if closed { // an operator drained this peer earlier, and the grace period is over
 		return
 	}
-	select {
-	case <-time.After(n.cfg.API.DrainGrace):
-	case <-ctx.Done():
-	}
+	wait.Sleep(ctx, n.cfg.API.DrainGrace)
 }
 
 const rpcDrain = "node.drain"

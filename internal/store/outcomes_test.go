@@ -143,9 +143,9 @@ func TestOutcomesAfterPowerLoss(t *testing.T) {
 
 	again := open()
 	synctest.Test(t, func(t *testing.T) {
-		life, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+		runCtx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 		defer cancel()
-		w.tracker(again).Run(life, dir, again.Count())
+		w.tracker(again).Run(runCtx, dir, again.Count())
 	})
 	must(again.Close())
 	var got []string

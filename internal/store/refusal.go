@@ -3,8 +3,11 @@ package store
 import (
 	"context"
 	"errors"
+	"maps"
 	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 
 	"github.com/spike-ha/spike-ha/fsm/fsmpb"
 	"github.com/spike-ha/spike-ha/secret"
@@ -122,14 +125,8 @@ func earlierRefusalError(r *fsmpb.Refusal) error {
 // once, and refusalRate a second in the long run. It protects the log. The state is safe
 // without it, because it bounds refusals separately from results.
 type refusalLimiter struct {
-	mu   sync.Mutex // guards the fields below
-	used map[string]spending
-}
-
-// spending is the used part of a budget at a time. It shrinks by refusalRate a second.
-type spending struct {
-	amount float64
-	at     time.Time
+	mu       sync.Mutex // guards byCaller
+	byCaller map[string]*rate.Limiter
 }
 
 const (
@@ -137,29 +134,23 @@ const (
 	maxLimitedCallers         = 4096
 )
 
-func (s spending) left(now time.Time) float64 {
-	return max(0, s.amount-refusalRate*max(0, now.Sub(s.at).Seconds()))
-}
-
 // allow reports whether identity may record one more refusal. If so, it counts the refusal.
-func (b *refusalLimiter) allow(identity string, now time.Time) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if len(b.used) >= maxLimitedCallers {
-		for id, s := range b.used {
-			if s.left(now) == 0 {
-				delete(b.used, id)
-			}
-		}
+func (l *refusalLimiter) allow(identity string, now time.Time) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if limiter := l.byCaller[identity]; limiter != nil {
+		return limiter.AllowN(now, 1)
 	}
-	s, known := b.used[identity]
-	used := s.left(now)
-	if used+1 > refusalBurst || !known && len(b.used) >= maxLimitedCallers {
+	if len(l.byCaller) >= maxLimitedCallers { // a full bucket is the same as a new one
+		maps.DeleteFunc(l.byCaller, func(_ string, limiter *rate.Limiter) bool { return limiter.TokensAt(now) >= refusalBurst })
+	}
+	if len(l.byCaller) >= maxLimitedCallers {
 		return false
 	}
-	if b.used == nil {
-		b.used = map[string]spending{}
+	if l.byCaller == nil {
+		l.byCaller = map[string]*rate.Limiter{}
 	}
-	b.used[identity] = spending{used + 1, now}
-	return true
+	limiter := rate.NewLimiter(refusalRate, refusalBurst)
+	l.byCaller[identity] = limiter
+	return limiter.AllowN(now, 1)
 }

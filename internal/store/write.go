@@ -14,6 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/audit/outcomes"
 	"github.com/spike-ha/spike-ha/internal/policy"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -419,10 +420,8 @@ func (w *writeAttempt) propose(ctx context.Context, command *fsmpb.Command) (*fs
 		default:
 			return nil, err
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, proposeRetryInterval) {
 			return nil, err
-		case <-time.After(proposeRetryInterval):
 		}
 	}
 }

@@ -92,15 +92,15 @@ func (a *Service) Reconcile(ctx context.Context) error {
 	return nil
 }
 
-// Run anchors the end of the chain until life ends: every second if there are new records, and
+// Run anchors the end of the chain until ctx ends: every second if there are new records, and
 // after every 1,024 records. It also retries a log that refuses records.
-func (a *Service) Run(life context.Context) {
+func (a *Service) Run(ctx context.Context) {
 	ticker := time.NewTicker(anchorInterval)
 	defer ticker.Stop()
 	var done uint64
 	for {
 		select {
-		case <-life.Done():
+		case <-ctx.Done():
 			return
 		case <-ticker.C:
 		case <-a.log.AnchorDue():
@@ -109,8 +109,8 @@ func (a *Service) Run(life context.Context) {
 		if a.log.Count() == done || !a.replica.View().IsBootstrapped() {
 			continue
 		}
-		ctx, cancel := context.WithTimeout(life, anchorTimeout)
-		at, err := a.commitAnchor(ctx)
+		stepCtx, cancel := context.WithTimeout(ctx, anchorTimeout)
+		at, err := a.commitAnchor(stepCtx)
 		cancel()
 		if err != nil {
 			a.failed.Add(1)

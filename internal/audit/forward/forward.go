@@ -65,13 +65,13 @@ type Forwarder struct {
 
 // Start copies the records of tail to output until Close. It retries after errors, and logs the first.
 func Start(tail *audit.Tail, output Output, logger *slog.Logger) *Forwarder {
-	life, stop := context.WithCancel(context.Background())
+	ctx, stop := context.WithCancel(context.Background())
 	f := &Forwarder{tail: tail, stop: stop, done: make(chan struct{})}
-	go f.run(life, output, logger)
+	go f.run(ctx, output, logger)
 	return f
 }
 
-func (f *Forwarder) run(life context.Context, output Output, logger *slog.Logger) {
+func (f *Forwarder) run(ctx context.Context, output Output, logger *slog.Logger) {
 	defer close(f.done)
 	var collector io.WriteCloser // reconnects by itself, once it is open
 	send := func(line []byte) error {
@@ -86,7 +86,7 @@ func (f *Forwarder) run(life context.Context, output Output, logger *slog.Logger
 		return err
 	}
 	for more, failing := true, false; more; {
-		more = wait.Sleep(life, pollInterval)
+		more = wait.Sleep(ctx, pollInterval)
 		err := f.tail.Read(send)
 		if err != nil && !failing {
 			logger.Warn("failed to send audit records to the log collector; retrying", "error", err)

@@ -101,9 +101,9 @@ func (t *Tracker) Track(u audit.UnfinishedWrite) {
 	t.pending = append(t.pending, &pendingWrite{UnfinishedWrite: u, id: id, checkedIndex: id.GetIndex()})
 }
 
-// Run records outcomes until life ends. It begins with the changes that earlier processes left
+// Run records outcomes until ctx ends. It begins with the changes that earlier processes left
 // unfinished in the first count records of the log in dir.
-func (t *Tracker) Run(life context.Context, dir string, count uint64) {
+func (t *Tracker) Run(ctx context.Context, dir string, count uint64) {
 	found, err := audit.FindUnfinishedWrites(dir, count)
 	if err != nil {
 		t.logger.Error("failed to scan the audit log for unfinished writes; outcomes from before this start may be missing", "error", err)
@@ -111,8 +111,8 @@ func (t *Tracker) Run(life context.Context, dir string, count uint64) {
 	for _, u := range found {
 		t.Track(u)
 	}
-	for more := true; more; more = wait.Sleep(life, checkInterval) {
-		t.resolvePending(life)
+	for more := true; more; more = wait.Sleep(ctx, checkInterval) {
+		t.resolvePending(ctx)
 	}
 }
 
