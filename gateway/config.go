@@ -2,23 +2,22 @@ package gateway
 
 import (
 	"errors"
-	"fmt"
 	"io"
 	"strings"
 
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
+	"github.com/spike-ha/spike-ha/internal/daemon/settings"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
-	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
-// Config has all settings of a gateway. App names their flags and defaults. What is secret comes from
+// Config has all settings of a gateway. settingsTable has their flags and defaults. What is secret comes from
 // the Nexus cluster: see package nexuscache.
 type Config struct {
 	NexusAddresses []string // API addresses of the Nexus peers
 	TrustDomains   []string // trust domains of Nexus peers, operators and workloads
-	Socket         string   // address of the SPIFFE Workload API
+	EndpointSocket string   // address of the SPIFFE Workload API
 	SecretPrefix   string   // beginning of the paths of the gateway's secrets
 	DataDir        string   // directory for the audit log, and for the catalogue unless it is in PostgreSQL
 
@@ -28,62 +27,116 @@ type Config struct {
 	ControlListen            string // address for spikectl
 	MetricsListen            string // address for metrics and probes; none if empty
 
-	BufferMiB          int64                  // MiB of buffers for uploads and repairs
-	RepairMiBPerSecond int64                  // MiB of blobs that are repaired in a second
-	DailyVerifySamples int                    // random blobs whose copies are verified in a day
-	Restore            bool                   // whether an empty catalogue is filled from its backup
-	AbandonedLocks     []placement.RegionLock // region locks whose buckets a restore leaves out
+	BufferMiB          int64    // MiB of buffers for uploads and repairs
+	RepairMiBPerSecond int64    // MiB of blobs that are repaired in a second
+	DailyVerifySamples int      // random blobs whose copies are verified in a day
+	Restore            bool     // whether an empty catalogue is filled from its backup
+	Abandon            []string // region locks, such as CH+DE, whose buckets a restore leaves out
 	LogLevel           string
 }
 
-// App returns the program. It reads flags and environment into a Config, and calls Run.
+var settingsTable = settings.Table[Config]{
+	ConfigEnv: "SPIKE_GATEWAY_CONFIG",
+	Defaults: func() Config {
+		return Config{
+			TrustDomains: []string{"spike.ist"}, SecretPrefix: "objects", LogLevel: "info",
+			Listen: ":8443", Region: "us-east-1", ControlListen: ":8444",
+			BufferMiB: 192, RepairMiBPerSecond: 32, DailyVerifySamples: 100,
+		}
+	},
+	Settings: []settings.Setting[Config]{
+		{
+			Flag: "address", Env: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"},
+			Usage:   "API `ADDRESSES` of Nexus peers",
+			Example: "https://a.example.org:8553",
+			Field:   func(c *Config) any { return &c.NexusAddresses },
+		},
+		settings.TrustRoot(func(c *Config) any { return &c.TrustDomains }),
+		settings.EndpointSocket(func(c *Config) any { return &c.EndpointSocket }),
+		{
+			Flag: "prefix", Env: []string{"SPIKE_GATEWAY_PREFIX"},
+			Usage: "`PATH` prefix of the gateway's secrets",
+			Field: func(c *Config) any { return &c.SecretPrefix },
+		},
+		{
+			Flag: "data-dir", Env: []string{"SPIKE_GATEWAY_DATA_DIR"},
+			Usage:   "`DIRECTORY` for the audit log, and for the catalogue unless it is in PostgreSQL",
+			Example: "/var/lib/spike-gateway",
+			Field:   func(c *Config) any { return &c.DataDir },
+		},
+		{
+			Flag: "listen", Env: []string{"SPIKE_GATEWAY_LISTEN"},
+			Usage: "`ADDRESS` for S3 clients",
+			Field: func(c *Config) any { return &c.Listen },
+		},
+		{
+			Flag: "tls-cert", Env: []string{"SPIKE_GATEWAY_TLS_CERT"},
+			Usage:   "`FILE` with the certificate for S3 clients; read again every minute",
+			Example: "/etc/spike/s3.crt",
+			Field:   func(c *Config) any { return &c.CertificateFile },
+		},
+		{
+			Flag: "tls-key", Env: []string{"SPIKE_GATEWAY_TLS_KEY"},
+			Usage:   "`FILE` with the private key for --tls-cert",
+			Example: "/etc/spike/s3.key",
+			Field:   func(c *Config) any { return &c.KeyFile },
+		},
+		{
+			Flag: "region", Env: []string{"SPIKE_GATEWAY_REGION"},
+			Usage: "`REGION` that S3 clients sign for",
+			Field: func(c *Config) any { return &c.Region },
+		},
+		{
+			Flag: "control-listen", Env: []string{"SPIKE_GATEWAY_CONTROL_LISTEN"},
+			Usage: "`ADDRESS` for spikectl object, with mutual TLS",
+			Field: func(c *Config) any { return &c.ControlListen },
+		},
+		settings.MetricsListen("SPIKE_GATEWAY_METRICS_LISTEN", func(c *Config) any { return &c.MetricsListen }),
+		{
+			Flag: "memory", Env: []string{"SPIKE_GATEWAY_MEMORY"},
+			Usage: "`MIB` of buffers for uploads and repairs",
+			Field: func(c *Config) any { return &c.BufferMiB },
+		},
+		{
+			Flag: "repair-budget", Env: []string{"SPIKE_GATEWAY_REPAIR_BUDGET"},
+			Usage: "`MIB` of blobs to repair or move in a second",
+			Field: func(c *Config) any { return &c.RepairMiBPerSecond },
+		},
+		{
+			Flag: "samples", Env: []string{"SPIKE_GATEWAY_SAMPLES"},
+			Usage: "`NUMBER` of random blobs whose copies are verified in a day",
+			Field: func(c *Config) any { return &c.DailyVerifySamples },
+		},
+		{
+			Flag:  "restore",
+			Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that use the previous catalog",
+			Field: func(c *Config) any { return &c.Restore },
+		},
+		{
+			Flag:    "abandon",
+			Usage:   "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores are lost",
+			Example: "CH+DE",
+			Field:   func(c *Config) any { return &c.Abandon },
+		},
+		settings.LogLevel(func(c *Config) any { return &c.LogLevel }),
+	},
+}
+
+// App returns the program. It reads the settings into a Config, and calls Run.
 func App(stderr io.Writer) *cli.App {
-	var c Config
-	env := func(flag string) []string {
-		return []string{"SPIKE_GATEWAY_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))}
-	}
-	text := func(into *string, flag, value, usage string) cli.Flag {
-		return &cli.StringFlag{Destination: into, Name: flag, EnvVars: env(flag), Value: value, Usage: usage}
-	}
 	return &cli.App{
 		Name:            "spike-gateway",
 		Usage:           "serve S3 from several stores that see only ciphertext",
 		Version:         version.Release,
 		HideHelpCommand: true,
 		ArgsUsage:       " ",
-		Flags: []cli.Flag{
-			&cli.StringSliceFlag{Name: "address", EnvVars: []string{"SPIKE_NEXUS_API_URLS", "SPIKE_NEXUS_API_URL"}, Usage: "API `ADDRESSES` of Nexus peers"},
-			&cli.StringSliceFlag{Name: "trust-root", EnvVars: []string{"SPIKE_TRUST_ROOT"}, Value: cli.NewStringSlice("spike.ist"),
-				Usage: "trust `DOMAINS` of Nexus peers, operators and workloads"},
-			&cli.StringFlag{Destination: &c.Socket, Name: "socket", EnvVars: []string{identity.SocketEnv}, Usage: "SPIFFE Workload API `ADDRESS`"},
-			text(&c.SecretPrefix, "prefix", "objects", "`PATH` prefix of the gateway's secrets"),
-			text(&c.DataDir, "data-dir", "", "`DIRECTORY` for the audit log, and for the catalogue unless it is in PostgreSQL"),
-			text(&c.Listen, "listen", ":8443", "`ADDRESS` for S3 clients"),
-			text(&c.CertificateFile, "tls-cert", "", "`FILE` with the certificate for S3 clients; read again every minute"),
-			text(&c.KeyFile, "tls-key", "", "`FILE` with the private key for --tls-cert"),
-			text(&c.Region, "region", "us-east-1", "`REGION` that S3 clients sign for"),
-			text(&c.ControlListen, "control-listen", ":8444", "`ADDRESS` for spikectl object, with mutual TLS"),
-			text(&c.MetricsListen, "metrics-listen", "", "`ADDRESS` for /metrics, /livez and /readyz, in plain HTTP"),
-			&cli.Int64Flag{Destination: &c.BufferMiB, Name: "memory", EnvVars: env("memory"), Value: 192, Usage: "`MIB` of buffers for uploads and repairs"},
-			&cli.Int64Flag{Destination: &c.RepairMiBPerSecond, Name: "repair-budget", EnvVars: env("repair-budget"), Value: 32, Usage: "`MIB` of blobs to repair or move in a second"},
-			&cli.IntFlag{Destination: &c.DailyVerifySamples, Name: "samples", EnvVars: env("samples"), Value: 100, Usage: "`NUMBER` of random blobs whose copies are verified in a day"},
-			&cli.BoolFlag{Destination: &c.Restore, Name: "restore", Usage: "if the catalog is empty, rebuild it from its backup in the stores, and stop the gateways that use the previous catalog"},
-			&cli.StringSliceFlag{Name: "abandon", Usage: "with --restore: lose all buckets with this region `LOCK`, such as CH+DE, because their stores are lost"},
-			&cli.StringFlag{Destination: &c.LogLevel, Name: "log-level", EnvVars: []string{"SPIKE_SYSTEM_LOG_LEVEL"}, Value: "info", Usage: "`LEVEL`: debug, info, warn or error"},
-		},
-		ErrWriter:      stderr,
-		ExitErrHandler: func(*cli.Context, error) {}, // main handles the error
+		Flags:           settingsTable.Flags(),
+		ErrWriter:       stderr,
+		ExitErrHandler:  func(*cli.Context, error) {}, // main handles the error
 		Action: func(line *cli.Context) error {
-			if line.NArg() > 0 {
-				return fmt.Errorf("unexpected argument %q; every setting is a flag", line.Args().First())
-			}
-			c.NexusAddresses, c.TrustDomains = line.StringSlice("address"), line.StringSlice("trust-root")
-			for _, countries := range line.StringSlice("abandon") {
-				lock, err := placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ","))
-				if err != nil || lock == "" {
-					return errors.New("--abandon takes the countries of one region lock, such as CH+DE")
-				}
-				c.AbandonedLocks = append(c.AbandonedLocks, lock)
+			c, err := settingsTable.Load(line)
+			if err != nil {
+				return err
 			}
 			return Run(line.Context, c, stderr)
 		},
@@ -95,9 +148,23 @@ func (c Config) validate() error {
 	case c.DataDir == "" || c.CertificateFile == "" || c.KeyFile == "":
 		return errors.New("--data-dir, --tls-cert and --tls-key are required")
 	case strings.Trim(c.SecretPrefix, "/") == "":
-		return errors.New("--prefix must not be empty")
-	case c.BufferMiB < 32 || c.RepairMiBPerSecond < 1:
-		return errors.New("--memory must be 32 or more, and --repair-budget 1 or more")
+		return settingsTable.Invalidf(&c, "prefix", "must not be empty")
+	case c.BufferMiB < 32:
+		return settingsTable.Invalidf(&c, "memory", "must be at least 32")
+	case c.RepairMiBPerSecond < 1:
+		return settingsTable.Invalidf(&c, "repair-budget", "must be at least 1")
 	}
-	return nil
+	_, err := c.parseAbandonedLocks()
+	return err
+}
+
+func (c Config) parseAbandonedLocks() (locks []placement.RegionLock, err error) {
+	for _, countries := range c.Abandon {
+		lock, err := placement.ParseRegionLock(strings.ReplaceAll(countries, "+", ","))
+		if err != nil || lock == "" {
+			return nil, settingsTable.Invalidf(&c, "abandon", "must be the countries of one region lock")
+		}
+		locks = append(locks, lock)
+	}
+	return locks, nil
 }

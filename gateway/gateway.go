@@ -54,10 +54,10 @@ func Run(ctx context.Context, c Config, stderr io.Writer) (err error) {
 	}
 	g := &gateway{Config: c}
 	if g.log, err = logs.New(stderr, c.LogLevel); err != nil {
-		return fmt.Errorf("--log-level %q: %w", c.LogLevel, err)
+		return settingsTable.Invalidf(&c, "log-level", "%w", err)
 	}
 	isGateway := identity.AuthorizeGateway(c.TrustDomains...)
-	if g.identity, err = identity.Open(ctx, identity.Options{Socket: c.Socket, Logger: g.log}); err != nil {
+	if g.identity, err = identity.Open(ctx, identity.Options{Socket: c.EndpointSocket, Logger: g.log}); err != nil {
 		return err
 	}
 	defer g.identity.Close()
@@ -112,7 +112,8 @@ func (g *gateway) prepare(ctx context.Context) error {
 	err := g.backup.Open(ctx)
 	if errors.Is(err, catalogbackup.ErrCatalogEmpty) && g.Restore {
 		g.log.Info("restoring the catalog from the stores")
-		err = errors.Join(g.backup.Restore(ctx, g.AbandonedLocks), g.backends.Refresh(ctx))
+		abandoned, _ := g.parseAbandonedLocks() // Run has validated them
+		err = errors.Join(g.backup.Restore(ctx, abandoned), g.backends.Refresh(ctx))
 	}
 	if err == nil {
 		g.backends.ProbeNewBackends(ctx)

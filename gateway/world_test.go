@@ -192,7 +192,7 @@ func (w *world) newGateway(args ...string) *instance {
 	dir, certificates := w.t.TempDir(), filepath.Dir(w.stores["de-1"].CA)
 	g := &instance{world: w, data: filepath.Join(dir, "data"), base: w.stores["de-1"].Client(w.t).Options()}
 	g.child = &process.Child{Name: "gateway", Binary: os.Args[0], Spawner: w.spawner, LogFile: filepath.Join(dir, "log"), Env: []string{"SPIKE_GATEWAY_TEST_MAIN=1"},
-		Args: append(args, "--address", strings.Join(w.nexus.Addresses(), ","), "--trust-root", nodetest.TrustDomain, "--socket", w.nexus.WorkloadSocket("/spike/gateway"),
+		Args: append(args, "--address", strings.Join(w.nexus.Addresses(), ","), "--trust-root", nodetest.TrustDomain, "--endpoint-socket", w.nexus.WorkloadSocket("/spike/gateway"),
 			"--data-dir", g.data, "--listen", "127.0.0.1:0", "--control-listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0",
 			"--tls-cert", filepath.Join(certificates, "cert.pem"), "--tls-key", filepath.Join(certificates, "key.pem"))}
 	w.t.Cleanup(func() {

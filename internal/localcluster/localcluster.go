@@ -90,7 +90,7 @@ func (c *Cluster) CreateProcesses(keepers []string, peers []Peer) error {
 	var urls []string
 	for i, address := range keepers {
 		name := KeeperName(i)
-		child, err := c.newServerProcess("keeper", name, address, "--id", name, "--listen", address, "--trust-domain", TrustDomain, "--socket")
+		child, err := c.newServerProcess("keeper", name, address, "--id", name, "--listen", address, "--trust-root", TrustDomain, "--endpoint-socket")
 		if err != nil {
 			return err
 		}

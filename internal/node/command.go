@@ -32,7 +32,7 @@ func NewApp(stderr io.Writer) *cli.App {
 			"%d the data is damaged, belongs to another peer, or has a newer format: restarting does not help;\n"+
 			"%d restart the peer: Raft made no progress (after a minute of uptime it restarts itself), or the disk hung.", ExitFailed, ExitBadData, ExitRestart),
 		HideHelpCommand: true,
-		Flags:           Flags(),
+		Flags:           Settings.Flags(),
 		ErrWriter:       stderr,
 		ExitErrHandler:  func(*cli.Context, error) {}, // main handles the error
 		Action: func(c *cli.Context) error {
@@ -48,10 +48,7 @@ func NewApp(stderr io.Writer) *cli.App {
 // parseConfigAction returns an action that reads the command line into cfg.
 func parseConfigAction(cfg *Config) cli.ActionFunc {
 	return func(c *cli.Context) (err error) {
-		if c.NArg() > 0 {
-			return fmt.Errorf("unexpected argument %q; every setting is a flag", c.Args().First())
-		}
-		*cfg, err = FromCLI(c)
+		*cfg, err = loadConfig(c)
 		cfg.MemoryLimit = detectMemoryLimit(cfg.Development)
 		return err
 	}
@@ -64,8 +61,8 @@ func Run(ctx context.Context, cfg Config, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	for _, pair := range mistyped(os.Environ()) {
-		log.Warn("unknown environment variable: is it mistyped?", "variable", pair[0], "setting", pair[1])
+	for _, typo := range Settings.FindTypos(os.Environ()) {
+		log.Warn("unknown environment variable: is it mistyped?", "variable", typo.Variable, "setting", typo.Meant)
 	}
 	if os.Getenv("GOGC") == "" {
 		// The state stays on the heap for the life of the process. A lower GC target saves a

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net"
@@ -40,8 +41,6 @@ type Config struct {
 	Development bool
 	// LogLevel is debug, info, warn or error.
 	LogLevel string
-	// BackendStore exists only to refuse SPIKE's stores "lite" and "memory".
-	BackendStore string
 
 	API      APIConfig
 	Cluster  ClusterConfig
@@ -199,84 +198,100 @@ func DefaultConfig() Config {
 
 // Validate checks the settings as far as possible without starting the peer.
 func (c *Config) Validate() error {
-	switch c.BackendStore {
-	case "", "raft", "sqlite": // SPIKE's "sqlite" means persistent storage, which the replicated log provides
-	case "lite", "memory":
-		return c.wrong("backend-store", "a cluster always keeps its state, in the replicated log; for encryption only, use the role /spike/workload/role/lite")
-	default:
-		return c.wrong("backend-store", "unknown store type; leave it unset")
-	}
 	if err := spiffeid.ValidatePathSegment(c.ID); err != nil {
-		return c.wrong("id", "must be a valid segment of a SPIFFE id: %w", err)
+		return c.invalidf("id", "must be a valid segment of a SPIFFE id: %w", err)
 	}
 	if c.DataDir == "" {
-		return c.wrong("data-dir", "a peer needs a directory of its own")
+		return c.invalidf("data-dir", "a peer needs a directory of its own")
 	}
-	if c.Audit.ReserveBytes < 0 {
-		return c.wrong("audit-reserve-bytes", "must not be negative")
-	}
-	if c.Audit.ArchiveInterval < time.Second {
-		return c.wrong("audit-archive-every", "must be at least 1s")
-	}
-	if c.Audit.Output != "" {
-		if _, err := forward.ParseOutput(c.Audit.Output); err != nil {
-			return c.wrong("audit-output", "%w", err)
-		}
-	}
-	if c.Initial.MaxVersions < 1 || c.Initial.MaxVersions > 1000 {
-		return c.wrong("max-versions", "must be between 1 and 1000")
-	}
-	if c.Initial.RetryWindow < 1 || c.Initial.RetryWindow > fsm.MaxWindowEntries {
-		return c.wrong("retry-window", "must be between 1 and %d", fsm.MaxWindowEntries)
-	}
-	if c.Cluster.Heartbeat < 50*time.Millisecond {
-		return c.wrong("heartbeat", "must be at least 50ms")
-	}
-	if _, _, err := c.parsePeers(); err != nil {
+	if err := cmp.Or(c.validateAudit(), c.validateInitial(), c.validateCluster(), c.validateKeys(), c.validateArchive()); err != nil {
 		return err
-	}
-	if _, err := path.Match(c.Cluster.AutoJoin, c.ID); err != nil {
-		return c.wrong("auto-join", "must be a valid glob pattern")
-	}
-	if c.Cluster.DeadPeerAfter < 0 {
-		return c.wrong("dead-peer-after", "must not be negative")
-	}
-	if c.Cluster.MinVoters < 1 {
-		return c.wrong("min-voters", "must be at least 1")
-	}
-	if c.Keys.MaxAge != 0 && c.Keys.MaxAge < time.Hour {
-		return c.wrong("key-max-age", "must be at least 1h, because each rotation re-encrypts all records")
-	}
-	if c.Archive.URL != "" {
-		if err := backup.ValidateArchiveURL(c.Archive.URL); err != nil {
-			return c.wrong("archive", "%w", err)
-		}
-	}
-	if err := backup.ValidateQuorum(c.Archive.URL, c.Archive.Quorum); err != nil {
-		return c.wrong("archive-quorum", "%w", err)
-	}
-	if c.Archive.RestoreLatest && (c.Archive.URL == "" || c.Cluster.Peers == "") {
-		return c.wrong("restore-latest", "requires --archive to restore from, and --peers to form the cluster: set both, or remove this setting")
-	}
-	if c.Archive.SnapshotInterval < time.Second {
-		return c.wrong("archive-snapshot-every", "must be at least 1s")
-	}
-	if c.Cluster.Advertise != "" {
-		if host, port, err := net.SplitHostPort(c.Cluster.Advertise); err != nil || host == "" || port == "" {
-			return c.wrong("advertise", "must be HOST:PORT")
-		}
 	}
 	if _, err := logs.New(io.Discard, c.LogLevel); err != nil {
-		return c.wrong("log-level", "%w", err)
-	}
-	if _, err := c.parseKeepers(); err != nil {
-		return err
+		return c.invalidf("log-level", "%w", err)
 	}
 	if _, err := c.parseSharedAddresses(); err != nil {
 		return err
 	}
 	_, err := c.TrustDomains()
 	return err
+}
+
+func (c *Config) validateAudit() error {
+	if c.Audit.ReserveBytes < 0 {
+		return c.invalidf("audit-reserve-bytes", "must not be negative")
+	}
+	if c.Audit.ArchiveInterval < time.Second {
+		return c.invalidf("audit-archive-every", "must be at least 1s")
+	}
+	if c.Audit.Output != "" {
+		if _, err := forward.ParseOutput(c.Audit.Output); err != nil {
+			return c.invalidf("audit-output", "%w", err)
+		}
+	}
+	return nil
+}
+
+func (c *Config) validateInitial() error {
+	if c.Initial.MaxVersions < 1 || c.Initial.MaxVersions > 1000 {
+		return c.invalidf("max-versions", "must be between 1 and 1000")
+	}
+	if c.Initial.RetryWindow < 1 || c.Initial.RetryWindow > fsm.MaxWindowEntries {
+		return c.invalidf("retry-window", "must be between 1 and %d", fsm.MaxWindowEntries)
+	}
+	return nil
+}
+
+func (c *Config) validateCluster() error {
+	if c.Cluster.Heartbeat < 50*time.Millisecond {
+		return c.invalidf("heartbeat", "must be at least 50ms")
+	}
+	if _, _, err := c.parsePeers(); err != nil {
+		return err
+	}
+	if _, err := path.Match(c.Cluster.AutoJoin, c.ID); err != nil {
+		return c.invalidf("auto-join", "must be a valid glob pattern")
+	}
+	if c.Cluster.DeadPeerAfter < 0 {
+		return c.invalidf("dead-peer-after", "must not be negative")
+	}
+	if c.Cluster.MinVoters < 1 {
+		return c.invalidf("min-voters", "must be at least 1")
+	}
+	if c.Cluster.Advertise != "" {
+		if host, port, err := net.SplitHostPort(c.Cluster.Advertise); err != nil || host == "" || port == "" {
+			return c.invalidf("advertise", "must be HOST:PORT")
+		}
+	}
+	return nil
+}
+
+func (c *Config) validateKeys() error {
+	if c.Keys.MaxAge != 0 && c.Keys.MaxAge < time.Hour {
+		return c.invalidf("key-max-age", "must be at least 1h, because each rotation re-encrypts all records")
+	}
+	if _, err := c.parseKeepers(); err != nil {
+		return err
+	}
+	return nil
+}
+
+func (c *Config) validateArchive() error {
+	if c.Archive.URL != "" {
+		if err := backup.ValidateArchiveURL(c.Archive.URL); err != nil {
+			return c.invalidf("archive", "%w", err)
+		}
+	}
+	if err := backup.ValidateQuorum(c.Archive.URL, c.Archive.Quorum); err != nil {
+		return c.invalidf("archive-quorum", "%w", err)
+	}
+	if c.Archive.RestoreLatest && (c.Archive.URL == "" || c.Cluster.Peers == "") {
+		return c.invalidf("restore-latest", "requires --archive to restore from, and --peers to form the cluster: set both, or remove this setting")
+	}
+	if c.Archive.SnapshotInterval < time.Second {
+		return c.invalidf("archive-snapshot-every", "must be at least 1s")
+	}
+	return nil
 }
 
 // listenAddress returns the address to listen on. A port alone, as in SPIKE's settings, means
@@ -303,7 +318,7 @@ func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
 		}
 		network, err := netip.ParsePrefix(item)
 		if err != nil {
-			return nil, c.wrong("shared-addresses", "%q is not a network", item)
+			return nil, c.invalidf("shared-addresses", "%q is not a network", item)
 		}
 		list = append(list, network)
 	}
@@ -314,18 +329,18 @@ func (c *Config) parseSharedAddresses() (list []netip.Prefix, err error) {
 // peers. So a cluster can grow while its settings stay the same.
 func (c *Config) parsePeers() (peers, join []cluster.Peer, err error) {
 	if c.Cluster.Peers == "" && c.Cluster.Join == "" {
-		return nil, nil, c.wrong("peers", "list all peers, including this one, identically on each peer; or set --join to join a cluster")
+		return nil, nil, c.invalidf("peers", "list all peers, including this one, identically on each peer; or set --join to join a cluster")
 	}
 	if peers, err = parsePeerList(c.Cluster.Peers); err != nil {
-		return nil, nil, c.wrong("peers", "%w", err)
+		return nil, nil, c.invalidf("peers", "%w", err)
 	}
 	if join, err = parsePeerList(c.Cluster.Join); err != nil {
-		return nil, nil, c.wrong("join", "%w", err)
+		return nil, nil, c.invalidf("join", "%w", err)
 	}
 	listed := slices.ContainsFunc(peers, func(p cluster.Peer) bool { return p.ID == c.ID })
 	if fits, _ := path.Match(c.Cluster.AutoJoin, c.ID); fits && !listed {
 		if c.Cluster.Advertise == "" {
-			return nil, nil, c.wrong("advertise", "--auto-join admits this peer, and --peers does not name it, so the others need its address")
+			return nil, nil, c.invalidf("advertise", "--auto-join admits this peer, and --peers does not name it, so the others need its address")
 		}
 		return nil, append(join, peers...), nil
 	}
@@ -352,7 +367,7 @@ type keeperAddress struct{ name, url string }
 func (c *Config) parseKeepers() ([]keeperAddress, error) {
 	var list []keeperAddress
 	if c.Keys.Keepers == "" {
-		return nil, c.wrong("keepers", "a peer needs Keepers")
+		return nil, c.invalidf("keepers", "a peer needs Keepers")
 	}
 	seen := map[string]bool{}
 	for i, item := range strings.Split(c.Keys.Keepers, ",") {
@@ -362,10 +377,10 @@ func (c *Config) parseKeepers() ([]keeperAddress, error) {
 			name, url = fmt.Sprintf("keeper-%d", i+1), item
 		}
 		if !strings.HasPrefix(url, "https://") || spiffeid.ValidatePathSegment(name) != nil || seen[name] {
-			return nil, c.wrong("keepers", "%q is not NAME=https://HOST:PORT, or its name is used twice", item)
+			return nil, c.invalidf("keepers", "%q is not NAME=https://HOST:PORT, or its name is used twice", item)
 		}
 		if len(name) > fsm.MaxPeerNameBytes {
-			return nil, c.wrong("keepers", "a Keeper name must not exceed %d bytes", fsm.MaxPeerNameBytes)
+			return nil, c.invalidf("keepers", "a Keeper name must not exceed %d bytes", fsm.MaxPeerNameBytes)
 		}
 		seen[name] = true
 		list = append(list, keeperAddress{name, url})
@@ -384,7 +399,7 @@ func (c *Config) TrustDomains() (secret.TrustDomains, error) {
 		for _, name := range strings.Split(own, ",") {
 			domain, err := spiffeid.TrustDomainFromString(strings.TrimSpace(name))
 			if err != nil {
-				failed = c.wrong(flag, "%q is not a trust domain: %w", name, err)
+				failed = c.invalidf(flag, "%q is not a trust domain: %w", name, err)
 			}
 			names = append(names, domain.Name())
 		}

@@ -39,7 +39,6 @@ func TestWrongSettings(t *testing.T) { // not parallel: the cli package writes a
 		{"retry-window", "0", "between 1 and"},
 		{"trust-root", "Not A Domain", "trust domain"},
 		{"trust-root-lite", "Not A Domain", "trust domain"},
-		{"backend-store", "memory", "replicated log"},
 		{"dead-peer-after", "-1s", "negative"},
 		{"min-voters", "0", "at least 1"},
 		{"key-max-age", "1m", "1h"},
@@ -88,11 +87,11 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 		t.Errorf("an empty file: %v", err)
 	}
 	for text, want := range map[string]string{
-		"id: b\ndata-dir: /data\n": `line 2: there is no setting "data-dir"; did you mean "data_dir"?`,
-		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": it is not a duration; for example: --heartbeat 500ms`,
+		"id: b\ndata-dir: /data\n": `line 2: unknown setting "data-dir"; did you mean "data_dir"?`,
+		"id: b\nheartbeat: soon\n": `line 2: --heartbeat (SPIKE_NEXUS_HEARTBEAT): "soon": must be a duration; for example: --heartbeat 500ms`,
 		"peers: [a=1:1, b=1:1]\n":  "line 1: --peers",
 		"id: b\nid: c\n":           `"id" already defined`,
-		"- id\n":                   "one setting to a line",
+		"- id\n":                   "one setting per line",
 		"heartbeat: 10ms\n":        "--heartbeat",
 	} {
 		if _, err := read(text); err == nil || !strings.Contains(err.Error(), want) {
@@ -101,9 +100,21 @@ func TestConfigurationFile(t *testing.T) { // not parallel: the cli package writ
 	}
 }
 
+func TestSpikeStoresWithoutPersistenceAreRefused(t *testing.T) {
+	for _, name := range []string{"SPIKE_BACKEND_STORE_TYPE", "SPIKE_NEXUS_BACKEND_STORE"} {
+		for value, isRefused := range map[string]bool{"memory": true, "lite": true, "other": true, "sqlite": false} {
+			t.Setenv(name, value)
+			if _, err := parse(t); (err != nil) != isRefused || isRefused && !strings.Contains(err.Error(), name) {
+				t.Errorf("%s=%s: %v", name, value, err)
+			}
+		}
+		t.Setenv(name, "")
+	}
+}
+
 func TestEverySettingHasAnExample(t *testing.T) { // not parallel: the cli package writes a variable of its own
-	for _, s := range node.Settings {
-		if s.Example() == "" {
+	for _, s := range node.Settings.Settings {
+		if node.Settings.Example(s) == "" {
 			t.Errorf("--%s has none", s.Flag)
 		}
 	}

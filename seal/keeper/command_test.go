@@ -102,16 +102,16 @@ func TestProgramReportsInvalidSettings(t *testing.T) {
 		args []string
 		want string
 	}{
-		"no Keeper's SVID":   {[]string{"--socket", socket("/workload/web")}, "must be /spike/keeper/<name>"},
-		"another Keeper":     {[]string{"--socket", good, "--id", "keeper-2"}, "must be /spike/keeper/keeper-2"},
-		"no agent":           {[]string{"--socket", "unix:///no/such.sock", "--source-timeout", "100ms"}, "start the SPIRE agent"},
-		"bad trust domain":   {[]string{"--socket", good, "--trust-domain", "No Domain"}, "trust domain"},
-		"empty trust domain": {[]string{"--socket", good, "--trust-domain", ","}, "no value"},
-		"bad cluster id":     {[]string{"--socket", good, "--cluster-id", "abc"}, "32 hexadecimal digits"},
-		"bad level":          {[]string{"--socket", good, "--log-level", "loud"}, "debug, info"},
-		"bad address":        {[]string{"--socket", good, "--listen", "nowhere"}, "cannot listen"},
-		"bad metrics port":   {[]string{"--socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"}, "listen on the metrics address"},
-		"argument":           {[]string{"--socket", good, "start"}, "unexpected argument"},
+		"no Keeper's SVID":   {[]string{"--endpoint-socket", socket("/workload/web")}, "must be /spike/keeper/<name>"},
+		"another Keeper":     {[]string{"--endpoint-socket", good, "--id", "keeper-2"}, "must be /spike/keeper/keeper-2"},
+		"no agent":           {[]string{"--endpoint-socket", "unix:///no/such.sock", "--svid-timeout", "100ms"}, "start the SPIRE agent"},
+		"bad trust domain":   {[]string{"--endpoint-socket", good, "--trust-root", "No Domain"}, "trust domain"},
+		"empty trust domain": {[]string{"--endpoint-socket", good, "--trust-root", ","}, "no value"},
+		"bad cluster id":     {[]string{"--endpoint-socket", good, "--cluster-id", "abc"}, "32 hexadecimal digits"},
+		"bad level":          {[]string{"--endpoint-socket", good, "--log-level", "loud"}, "debug, info"},
+		"bad address":        {[]string{"--endpoint-socket", good, "--listen", "nowhere"}, "cannot listen"},
+		"bad metrics port":   {[]string{"--endpoint-socket", good, "--listen", "127.0.0.1:0", "--metrics-listen", "nowhere"}, "listen on the metrics address"},
+		"argument":           {[]string{"--endpoint-socket", good, "start"}, "unexpected argument"},
 		"unknown flag":       {[]string{"--sockets", good}, "not defined"},
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -127,7 +127,7 @@ func TestProgramReportsInvalidSettings(t *testing.T) {
 func TestProgramStopsBeforeItHasAnIdentity(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if err := keeper.App(new(output)).RunContext(ctx, []string{"keeper", "--socket", "unix:///no/such.sock"}); err != nil {
+	if err := keeper.App(new(output)).RunContext(ctx, []string{"keeper", "--endpoint-socket", "unix:///no/such.sock"}); err != nil {
 		t.Error(err)
 	}
 }

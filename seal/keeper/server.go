@@ -84,7 +84,7 @@ type Server struct {
 // NewServer returns a Keeper without shares.
 func NewServer(o ServerOptions) *Server {
 	if o.MaxConnections <= 0 {
-		o.MaxConnections = 256
+		o.MaxConnections = defaultMaxConnections
 	}
 	if o.Logger == nil {
 		o.Logger = slog.Default()

@@ -233,7 +233,7 @@ func TestMetricsShowSharesAndAlarms(t *testing.T) {
 func TestSettingsReachTheServer(t *testing.T) {
 	t.Parallel()
 	for bootstrap, want := range map[string]string{"": "{[a b] [a b]}", "c": "{[a b] [c]}"} {
-		o, err := Config{TrustDomains: []string{"a, b"}, BootstrapTrustDomains: []string{bootstrap},
+		o, err := Config{TrustRoot: []string{"ignored"}, TrustRootNexus: []string{"a", "b"}, TrustRootBootstrap: strings.Fields(bootstrap),
 			ClusterID: "07000000-0000-0000-0000-000000000000", MaxConnections: 1}.serverOptions()
 		if o = NewServer(o).opts; err != nil || fmt.Sprint(o.Trust) != want || o.ClusterID != [16]byte{7} || o.MaxConnections != 1 {
 			t.Errorf("%+v, %v", o, err)
@@ -243,9 +243,9 @@ func TestSettingsReachTheServer(t *testing.T) {
 		t.Errorf("no defaults: %+v", o)
 	}
 	for want, c := range map[string]Config{
-		`"No Domain"`:            {TrustDomains: []string{"No Domain"}},
-		"--trust-root-bootstrap": {TrustDomains: []string{"a"}, BootstrapTrustDomains: []string{"No Domain"}},
-		"--cluster-id":           {TrustDomains: []string{"a"}, ClusterID: "abcd"},
+		`"No Domain"`:            {TrustRoot: []string{"No Domain"}},
+		"--trust-root-bootstrap": {TrustRoot: []string{"a"}, TrustRootBootstrap: []string{"No Domain"}},
+		"--cluster-id":           {TrustRoot: []string{"a"}, ClusterID: "abcd"},
 	} {
 		if _, err := c.serverOptions(); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%v, want %s", err, want)

@@ -469,7 +469,7 @@ func TestTheDocumentNamesTheSettings(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, setting := range node.Settings {
+	for _, setting := range node.Settings.Settings {
 		if len(setting.Env) < 2 {
 			continue
 		}

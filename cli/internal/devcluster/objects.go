@@ -87,7 +87,7 @@ func (s *Supervisor) planGateway() error {
 	address := s.layout.address(1, portS3)
 	s.gateways = append(s.gateways, s.local.NewChild(gatewayProgram, gatewayName, address,
 		"--address", strings.Join(s.layout.APIURLs(), ","), "--trust-root", localcluster.TrustDomain,
-		"--socket", socket, "--data-dir", s.dir.path(gatewayName),
+		"--endpoint-socket", socket, "--data-dir", s.dir.path(gatewayName),
 		"--listen", address, "--control-listen", s.layout.address(1, portGatewayAdmin),
 		"--tls-cert", certificate, "--tls-key", key))
 	return nil
