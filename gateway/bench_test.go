@@ -16,6 +16,9 @@ import (
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit/gatewaytest"
 )
 
 // medians runs calls in turn, n times, and returns the median seconds of each.
@@ -37,22 +40,22 @@ func medians(n int, calls ...func()) (seconds []float64) {
 // BenchmarkGateway compares requests through the gateway, with three copies, to the same ones at one of
 // its stores. "rate" is the ratio of the rates. All processes share the machine.
 func BenchmarkGateway(b *testing.B) {
-	w := newWorld(b, "de-2", "ch-1")
-	for name, s := range w.stores {
-		direct := w.describe(name)
+	w := gatewaytest.NewEnv(b, "de-2", "ch-1")
+	for name, s := range w.Backends {
+		direct := w.AddRequest(name)
 		direct.Endpoint = "https://" + s.Direct.Address
-		w.declare(direct)
+		w.PutBackendSecret(direct)
 	}
-	g := w.newGateway().start(b)
-	g.createBucket(b, "blobs")
-	alone, through := w.stores["de-1"].Direct.Client(b), g.as("owner")
-	bodies := map[string][]byte{"4KiB": bytesOf(4 << 10), "64MiB": bytesOf(64 << 20)}
-	put := func(c *s3.Client, key string) { check(b, upload(c, "blobs", key, bodies[key])) }
+	g := w.NewGateway().Start(b)
+	g.CreateBucket(b, "blobs")
+	alone, through := w.Backends["de-1"].Direct.Client(b), g.Client("owner")
+	bodies := map[string][]byte{"4KiB": testkit.RandomBytes(4 << 10), "64MiB": testkit.RandomBytes(64 << 20)}
+	put := func(c *s3.Client, key string) { check(b, gatewaytest.Upload(c, "blobs", key, bodies[key])) }
 	get := func(c *s3.Client, key string) {
 		out, err := c.GetObject(b.Context(), &s3.GetObjectInput{Bucket: new("blobs"), Key: &key})
 		check(b, err)
 		defer out.Body.Close()
-		check(b, errOf(io.Copy(io.Discard, out.Body)))
+		check(b, testkit.ErrOf(io.Copy(io.Discard, out.Body)))
 	}
 	measure := func(method, key string, n int, do func(*s3.Client, string)) {
 		b.Run(method+"-"+key, func(b *testing.B) {
@@ -65,36 +68,36 @@ func BenchmarkGateway(b *testing.B) {
 	measure("PUT", "64MiB", 5, put)
 	measure("GET", "4KiB", 1000, get)
 	measure("GET", "64MiB", 21, get)
-	w.stores["ch-1"].Direct.Close()
+	w.Backends["ch-1"].Direct.Close()
 	measure("one-store-dead-GET", "4KiB", 1000, get)
 	measure("one-store-dead-GET", "64MiB", 21, get)
 }
 
 // BenchmarkMemory sends eight uploads of 5 GiB at once to slow stores, and reports the gateway's peak.
 func BenchmarkMemory(b *testing.B) {
-	w := newWorld(b)
+	w := gatewaytest.NewEnv(b)
 	for _, name := range []string{"de-1", "de-2", "ch-1"} {
 		server := httptest.NewTLSServer(&forgetfulStore{})
 		b.Cleanup(server.Close)
-		r := w.describe("de-1")
+		r := w.AddRequest("de-1")
 		r.Name, r.Region, r.Endpoint = name, name, server.URL
 		r.CACertificates = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
-		w.declare(r)
+		w.PutBackendSecret(r)
 	}
-	g := w.newGateway().start(b)
-	g.createBucket(b, "huge")
+	g := w.NewGateway().Start(b)
+	g.CreateBucket(b, "huge")
 	var all sync.WaitGroup
 	for i := range 8 {
 		all.Go(func() {
-			if err := upload(g.as("owner", unsignedBody), "huge", fmt.Sprint(i), nil, func(in *s3.PutObjectInput) {
-				in.Body, in.ContentLength = io.LimitReader(zeros{}, 5<<30), new(int64(5<<30))
+			if err := gatewaytest.Upload(g.Client("owner", gatewaytest.UnsignedBody), "huge", fmt.Sprint(i), nil, func(in *s3.PutObjectInput) {
+				in.Body, in.ContentLength = io.LimitReader(testkit.Zeros{}, 5<<30), new(int64(5<<30))
 			}); err != nil {
 				b.Error(err)
 			}
 		})
 	}
 	all.Wait()
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", g.child.Info().PID))
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", g.Process.Info().PID))
 	check(b, err)
 	_, peak, _ := strings.Cut(string(status), "VmHWM:")
 	kib, _ := strconv.Atoi(strings.Fields(peak)[0])
@@ -114,7 +117,3 @@ func (s *forgetfulStore) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(first.([]byte)))
 	}
 }
-
-type zeros struct{}
-
-func (zeros) Read(p []byte) (int, error) { clear(p); return len(p), nil }

@@ -17,6 +17,9 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit/gatewaytest"
 )
 
 // programs are the S3 clients that people use, and what they do with the bucket "clients". Their
@@ -59,12 +62,12 @@ var programs = map[string]string{
 }
 
 // shell runs a script with an access key in its environment.
-func (g *instance) shell(t *testing.T, id, dir, script string, env ...string) []byte {
+func shell(t *testing.T, g *gatewaytest.Gateway, id, dir, script string, env ...string) []byte {
 	ctx, cancel := context.WithTimeout(t.Context(), 25*time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-exc", script)
-	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), env, []string{"AWS_ACCESS_KEY_ID=" + id, "AWS_SECRET_ACCESS_KEY=" + secretOf(id),
-		"AWS_ENDPOINT_URL=https://" + g.address(), "AWS_DEFAULT_REGION=us-east-1", "AWS_CA_BUNDLE=" + g.stores["de-1"].CA})
+	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), env, []string{"AWS_ACCESS_KEY_ID=" + id, "AWS_SECRET_ACCESS_KEY=" + gatewaytest.SecretOf(id),
+		"AWS_ENDPOINT_URL=https://" + g.S3Address(), "AWS_DEFAULT_REGION=us-east-1", "AWS_CA_BUNDLE=" + g.Backends["de-1"].CA})
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Errorf("%v\n%s", err, out)
@@ -78,33 +81,33 @@ func TestConformance(t *testing.T) {
 	if os.Getenv("SPIKE_TEST_S3") == "" {
 		t.Skip("make test-clients runs it")
 	}
-	w := newWorld(t, "de-2", "ch-1")
+	w := gatewaytest.NewEnv(t, "de-2", "ch-1")
 	for _, id := range []string{"suite", "main", "alt", "tenant"} {
-		w.put("keys/"+id, "secret", secretOf(id), "tenant", id, "right", "own")
+		w.PutSecret("keys/"+id, "secret", gatewaytest.SecretOf(id), "tenant", id, "right", "own")
 	}
-	g := w.newGateway().start(t)
-	t.Run("versitygw", g.runVersitygw)
-	t.Run("s3-tests", g.runS3Tests)
-	g.createBucket(t, "clients")
+	g := w.NewGateway().Start(t)
+	t.Run("versitygw", func(t *testing.T) { runVersitygw(t, g) })
+	t.Run("s3-tests", func(t *testing.T) { runS3Tests(t, g) })
+	g.CreateBucket(t, "clients")
 	for program, script := range programs {
 		t.Run(program, func(t *testing.T) {
 			if _, err := exec.LookPath(program); err != nil {
 				t.Skipf("NOT TESTED: %s is not installed", program)
 			}
 			dir := t.TempDir()
-			for name, content := range map[string][]byte{"big": bytesOf(17 << 20), "tree/a b+c": bytesOf(10), "tree/dir/ü": bytes.Repeat([]byte("x"), 70000), "tree/empty": nil} {
+			for name, content := range map[string][]byte{"big": testkit.RandomBytes(17 << 20), "tree/a b+c": testkit.RandomBytes(10), "tree/dir/ü": bytes.Repeat([]byte("x"), 70000), "tree/empty": nil} {
 				file := filepath.Join(dir, name)
 				check(t, os.MkdirAll(filepath.Dir(file), 0o700))
 				check(t, os.WriteFile(file, content, 0o600))
 			}
-			g.shell(t, "owner", dir, script)
+			shell(t, g, "owner", dir, script)
 		})
 	}
 }
 
 // runVersitygw runs the suite of versitygw. That suite calls ./versitygw to create users, and finds a
 // script there that creates access keys instead.
-func (g *instance) runVersitygw(t *testing.T) {
+func runVersitygw(t *testing.T, g *gatewaytest.Gateway) {
 	users := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		user := regexp.MustCompile(`create-user -a (\S+) -s (\S+) -r (admin|userplus|user)$`).FindStringSubmatch(r.FormValue("line"))
 		if user == nil {
@@ -112,16 +115,16 @@ func (g *instance) runVersitygw(t *testing.T) {
 			return
 		}
 		grant := map[string][2]string{"admin": {"suite", "own"}, "userplus": {user[1], "own"}, "user": {user[1], "read"}}[user[3]]
-		g.put("keys/"+user[1], "secret", user[2], "tenant", grant[0], "right", grant[1])
-		c := g.with(aws.Credentials{AccessKeyID: user[1], SecretAccessKey: user[2]})
+		g.PutSecret("keys/"+user[1], "secret", user[2], "tenant", grant[0], "right", grant[1])
+		c := g.ClientWith(aws.Credentials{AccessKeyID: user[1], SecretAccessKey: user[2]})
 		if len(user[2]) >= 16 {
-			becomes(t, "", func() error { return errOf(c.ListBuckets(r.Context(), &s3.ListBucketsInput{})) })
+			gatewaytest.AwaitCode(t, "", func() error { return testkit.ErrOf(c.ListBuckets(r.Context(), &s3.ListBucketsInput{})) })
 		}
 	}))
 	defer users.Close()
 	dir := t.TempDir()
 	check(t, os.WriteFile(filepath.Join(dir, "versitygw"), []byte("#!/bin/sh\nexec curl -sf --data-urlencode \"line=$*\" "+users.URL), 0o700))
-	out := g.shell(t, "suite", "../tools/s3", `suite=$(go tool -n versitygw)
+	out := shell(t, g, "suite", "../tools/s3", `suite=$(go tool -n versitygw)
 		unset AWS_CA_BUNDLE
 		cd "$DIR"
 		"$suite" test --allow-insecure --endpoint $AWS_ENDPOINT_URL full-flow --versioning-enabled || true`, "DIR="+dir)
@@ -130,19 +133,19 @@ func (g *instance) runVersitygw(t *testing.T) {
 
 // runS3Tests runs ceph/s3-tests, without the cases for Ceph's extensions and for whole features that the
 // gateway lacks. It also leaves out those that expect tags in one order, which the library does not keep.
-func (g *instance) runS3Tests(t *testing.T) {
+func runS3Tests(t *testing.T, g *gatewaytest.Gateway) {
 	dir := os.Getenv("SPIKE_TEST_S3TESTS")
 	if dir == "" {
 		t.Skip("NOT TESTED: SPIKE_TEST_S3TESTS does not name a folder with ceph/s3-tests")
 	}
-	host, port, _ := strings.Cut(g.address(), ":")
+	host, port, _ := strings.Cut(g.S3Address(), ":")
 	config := fmt.Sprintf("[DEFAULT]\nhost=%s\nport=%s\nis_secure=True\nssl_verify=False\napi_name=\n[fixtures]\nbucket prefix=ceph-{random}-\n", host, port)
 	for section, id := range map[string]string{"s3 main": "main", "s3 alt": "alt", "s3 tenant": "tenant", "iam": "main", "iam root": "main", "iam alt root": "alt"} {
-		config += fmt.Sprintf("[%s]\nsecret_key=%s\naccess_key=%s\nuser_id=%[3]s\ndisplay_name=%[3]s\ntenant=%[3]s\nemail=%[3]s@example.org\n", section, secretOf(id), id)
+		config += fmt.Sprintf("[%s]\nsecret_key=%s\naccess_key=%s\nuser_id=%[3]s\ndisplay_name=%[3]s\ntenant=%[3]s\nemail=%[3]s@example.org\n", section, gatewaytest.SecretOf(id), id)
 	}
 	file := filepath.Join(t.TempDir(), "s3tests.conf")
 	check(t, os.WriteFile(file, []byte(config), 0o600))
-	out := g.shell(t, "main", dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short s3tests/functional/test_s3.py \
+	out := shell(t, g, "main", dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short s3tests/functional/test_s3.py \
 		-k 'not (_tags or obj_tagging or multipart_tagging)' \
 		-m 'not (fails_on_aws or lifecycle or encryption or bucket_encryption or sse_s3 or bucket_logging or cloud_transition or cloud_restore)' || true`, "S3TEST_CONF="+file)
 	compare(t, "s3-tests", out, `::(\S+) PASSED`)

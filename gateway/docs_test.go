@@ -10,15 +10,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/internal/testutil/interop"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/internal/testutil/race"
 )
 
 // The commands of docs/objects.md work in their order, with the AWS CLI.
-func TestTutorial(t *testing.T) {
-	if _, err := exec.LookPath("aws"); err != nil {
-		t.Skip("there is no AWS CLI")
-	}
+func TestInteropTutorial(t *testing.T) {
+	interop.Require(t, "aws", "curl", "openssl")
 	page, err := os.ReadFile("../docs/objects.md")
 	if err != nil {
 		t.Fatal(err)

@@ -24,6 +24,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/client/objects"
 	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit/gatewaytest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
@@ -83,7 +84,7 @@ var object = porcupine.Model{
 // only explain why a condition was not met. Then the PUT and such answers are left out.
 func decidable(history []porcupine.Operation) (left []porcupine.Operation) {
 	type content struct{ key, body string }
-	seen := map[content]int64{} // time of the first answer that shows this content
+	seen := map[content]int64{} // time of the first response that shows this content
 	for _, op := range history {
 		r := op.Input.(request)
 		c := content{r.key, r.when}
@@ -129,7 +130,7 @@ type history struct {
 	operations []porcupine.Operation
 }
 
-// send sends a request. ok is false if nothing has happened, which the answer SlowDown promises.
+// send sends a request. ok is false if nothing has happened, which the response SlowDown promises.
 func (h *history) send(ctx context.Context, c *s3.Client, r request) (answer string, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
 	defer cancel()
@@ -138,7 +139,7 @@ func (h *history) send(ctx context.Context, c *s3.Client, r request) (answer str
 	switch r.kind {
 	case http.MethodGet:
 		out, err := c.GetObject(ctx, &s3.GetObjectInput{Bucket: bucket, Key: &r.key})
-		if code(err) == "NoSuchKey" {
+		if gatewaytest.ErrorCode(err) == "NoSuchKey" {
 			return none, true
 		}
 		if err != nil {
@@ -161,7 +162,7 @@ func (h *history) send(ctx context.Context, c *s3.Client, r request) (answer str
 			h.versions.Store(*out.VersionId, r)
 		}
 	}
-	switch known := code(err); {
+	switch known := gatewaytest.ErrorCode(err); {
 	case err == nil:
 		return done, true
 	case known == "PreconditionFailed" || known == "NoSuchKey":
@@ -193,7 +194,7 @@ func (h *history) do(ctx context.Context, client int, c *s3.Client, r request) (
 var historyKeys = []string{"a", "b", "c"}
 
 // runClient sends random requests to one gateway until stopped ends.
-func (h *history) runClient(stopped context.Context, id int, g *instance) {
+func (h *history) runClient(stopped context.Context, id int, g *gatewaytest.Gateway) {
 	seen := map[string]string{} // last content that this client has read
 	for n := 0; stopped.Err() == nil; n++ {
 		r := request{key: historyKeys[rand.IntN(len(historyKeys))], kind: http.MethodPut, body: fmt.Sprintf("%d of client %d", n, id)}
@@ -205,7 +206,7 @@ func (h *history) runClient(stopped context.Context, id int, g *instance) {
 		case 4, 5:
 			r.when = seen[r.key]
 		}
-		if answer, ok := h.do(context.Background(), id, g.as("owner"), r); !ok || answer == unknown {
+		if answer, ok := h.do(context.Background(), id, g.Client("owner"), r); !ok || answer == unknown {
 			time.Sleep(50 * time.Millisecond) // as clients do
 		} else if r.kind == http.MethodGet {
 			seen[r.key] = answer
@@ -213,16 +214,16 @@ func (h *history) runClient(stopped context.Context, id int, g *instance) {
 	}
 }
 
-// TestHistory lets clients change a few objects through two gateways. Meanwhile stores die, freeze, lie
+// TestInteropHistory lets clients change a few objects through two gateways. Meanwhile stores die, freeze, lie
 // and fill up, gateways are killed and frozen, and the database crashes.
-func TestHistory(t *testing.T) {
+func TestInteropHistory(t *testing.T) {
 	database, stores := testkit.StartPostgres(t), []string{"de-1", "de-2", "ch-1", "ch-2"}
-	w := newWorld(t, "de-2", "ch-1", "ch-2", "us-1")
-	w.put("database", "url", database.CreateDatabase(t))
-	gateways := []*instance{w.newGateway().start(t), w.newGateway().start(t)}
+	w := gatewaytest.NewEnv(t, "de-2", "ch-1", "ch-2", "us-1")
+	w.PutSecret("database", "url", database.CreateDatabase(t))
+	gateways := []*gatewaytest.Gateway{w.NewGateway().Start(t), w.NewGateway().Start(t)}
 	g := gateways[0]
-	g.createBucket(t, "history")
-	check(t, errOf(g.as("owner").PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{Bucket: new("history"),
+	g.CreateBucket(t, "history")
+	check(t, testkit.ErrOf(g.Client("owner").PutBucketVersioning(t.Context(), &s3.PutBucketVersioningInput{Bucket: new("history"),
 		VersioningConfiguration: &types.VersioningConfiguration{Status: "Enabled"}})))
 
 	h := &history{began: time.Now()}
@@ -238,35 +239,35 @@ func TestHistory(t *testing.T) {
 	for round, i := range rand.Perm(len(faults)) {
 		progress := func() {
 			until := h.answered.Load() + 15
-			eventually(t, "clients get answers", func() error { return expect(h.answered.Load() >= until, "the fault: %s", faults[i]) })
+			nodetest.Eventually(t, "clients get answers", func() error { return testkit.Expect(h.answered.Load() >= until, "the fault: %s", faults[i]) })
 		}
-		w.harm(s3server.Rule{Fault: faults[i]}, stores[round%len(stores)])
+		w.SetFault(s3server.Rule{Fault: faults[i]}, stores[round%len(stores)])
 		progress()
 		switch victim := gateways[round%2]; round {
 		case 1, 6:
-			check(t, victim.child.Kill())
-			victim.start(t)
+			check(t, victim.Process.Kill())
+			victim.Start(t)
 		case 3, 8:
 			database.Crash()
 			database.Start()
 		case 5:
-			check(t, victim.child.Freeze())
+			check(t, victim.Process.Freeze())
 			progress()
-			check(t, victim.child.Thaw())
+			check(t, victim.Process.Thaw())
 		}
 		progress()
 	}
-	w.heal()
+	w.ClearFaults()
 	stop()
 	clients.Wait()
-	await(t, g.control(nodetest.RolePath("operator")), "de-1", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 0 })
+	gatewaytest.AwaitBackend(t, g.AdminClient(nodetest.RolePath("operator")), "de-1", func(all objects.Status, _ objects.Backend) bool { return all.PendingRepairs == 0 })
 	for _, key := range historyKeys {
-		_, ok := h.do(t.Context(), 6, g.as("reader"), request{key: key, kind: http.MethodGet})
-		check(t, expect(ok, "%s cannot be read after all faults have ended", key))
+		_, ok := h.do(t.Context(), 6, g.Client("reader"), request{key: key, kind: http.MethodGet})
+		check(t, testkit.Expect(ok, "%s cannot be read after all faults have ended", key))
 	}
 	h.checkOrder(t)
 	h.checkCopies(t, g, stores)
-	w.checkResidency(t)
+	w.CheckResidency(t)
 }
 
 func (h *history) checkOrder(t *testing.T) {
@@ -282,16 +283,16 @@ func (h *history) checkOrder(t *testing.T) {
 }
 
 // checkCopies reads every acknowledged version from each store alone. Three must have it.
-func (h *history) checkCopies(t *testing.T, g *instance, stores []string) {
-	copies, reader := map[any]int{}, g.as("reader")
+func (h *history) checkCopies(t *testing.T, g *gatewaytest.Gateway, stores []string) {
+	copies, reader := map[any]int{}, g.Client("reader")
 	for i, alone := range stores {
-		g.harm(unreadable, slices.Concat(stores[:i], stores[i+1:])...)
+		g.SetFault(gatewaytest.Unreadable, slices.Concat(stores[:i], stores[i+1:])...)
 		for id, value := range h.versions.Range {
 			r := value.(request)
-			got, err := download(reader, "history", r.key, func(in *s3.GetObjectInput) { in.VersionId = new(id.(string)) })
+			got, err := gatewaytest.Download(reader, "history", r.key, func(in *s3.GetObjectInput) { in.VersionId = new(id.(string)) })
 			if err == nil && string(got) == r.body {
 				copies[id]++
-			} else if code(err) != "SlowDown" {
+			} else if gatewaytest.ErrorCode(err) != "SlowDown" {
 				t.Errorf("%s alone has %q instead of %q: %v", alone, got, r.body, err)
 			}
 		}

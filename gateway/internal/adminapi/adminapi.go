@@ -103,7 +103,7 @@ func (s *Server) authenticate(state tls.ConnectionState) (secret.Caller, error) 
 	return secret.TrustDomains{Pilot: s.TrustDomains}.ParseCaller(id.TrustDomain().Name(), id.Path()), nil
 }
 
-// withAuthorization authorises a request, records the decision, and acts.
+// withAuthorization authorizes a request, records the decision, and acts.
 func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act handlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		caller, err := s.authenticate(*r.TLS)
@@ -117,12 +117,12 @@ func (s *Server) withAuthorization(op string, may func(secret.Caller) bool, act 
 		if err == nil && r.URL.RawQuery != "" {
 			err = secret.Invalid("query", "this route accepts no query parameters")
 		}
-		var answer any
+		var response any
 		if err == nil {
 			r.Body = http.MaxBytesReader(w, r.Body, maxBodySize)
-			answer, err = act(r, caller)
+			response, err = act(r, caller)
 		}
-		writeResponse(w, answer, err)
+		writeResponse(w, response, err)
 	}
 }
 
@@ -133,7 +133,7 @@ var httpStatusByCode = map[secret.Code]int{
 	secret.CodeConflict: http.StatusConflict,
 }
 
-func writeResponse(w http.ResponseWriter, answer any, err error) {
+func writeResponse(w http.ResponseWriter, response any, err error) {
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-store")
 	if err != nil {
@@ -143,9 +143,9 @@ func writeResponse(w http.ResponseWriter, answer any, err error) {
 			code, status, message = secret.CodeUnavailable, http.StatusServiceUnavailable, message+"; it is safe to repeat the command"
 		}
 		w.WriteHeader(status)
-		answer = objects.Error{Code: string(code), Message: message}
+		response = objects.Error{Code: string(code), Message: message}
 	}
-	_ = json.NewEncoder(w).Encode(answer) // fails only if the caller has left
+	_ = json.NewEncoder(w).Encode(response) // fails only if the caller has left
 }
 
 func (s *Server) handleCredentials(r *http.Request, caller secret.Caller) (any, error) {

@@ -54,7 +54,7 @@ func (s SessionKey) VerifyToken(key, token string, now time.Time) (spiffeID, sec
 	if len(s) == 0 || !hmac.Equal([]byte(mac), []byte(s.derive("token", key, claims))) {
 		return "", "", ErrInvalidToken
 	}
-	text, _ := tokenEncoding.DecodeString(claims) // Begin has written it
+	text, _ := tokenEncoding.DecodeString(claims) // IssueCredentials has written it
 	seconds, spiffeID, _ := strings.Cut(string(text), " ")
 	if end, _ := strconv.ParseInt(seconds, 10, 64); now.Unix() >= end {
 		return "", "", ErrSessionExpired

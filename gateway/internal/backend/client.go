@@ -87,7 +87,7 @@ func (c Config) Validate() error {
 	return nil
 }
 
-// NewClient returns a store without asking it. The configuration must have passed Check.
+// NewClient returns a store without asking it. The configuration must have passed Validate.
 func NewClient(c Config) *Client {
 	var roots *x509.CertPool
 	if c.CACertsPEM != "" {
@@ -124,11 +124,11 @@ func NewClient(c Config) *Client {
 type noRedirectClient struct{ transport *http.Transport }
 
 func (d noRedirectClient) Do(r *http.Request) (*http.Response, error) {
-	answer, err := d.transport.RoundTrip(r)
+	response, err := d.transport.RoundTrip(r)
 	if err == nil {
-		answer.Body = http.MaxBytesReader(nil, answer.Body, maxResponseSize)
+		response.Body = http.MaxBytesReader(nil, response.Body, maxResponseSize)
 	}
-	return answer, err
+	return response, err
 }
 
 // Config returns what the store was opened with.

@@ -31,13 +31,13 @@ func (h Health) String() string {
 	return [...]string{"good", "slow", "lying", "full", "skewed", "forbidden", "down"}[h]
 }
 
-// corruptionPenalty is how long a lie counts. A check cannot end it, because a store may lie about some blobs.
+// corruptionPenalty is how long a corrupt copy counts. A check cannot end it, because a store may corrupt only some blobs.
 const corruptionPenalty = 10 * time.Minute
 
 type healthTracker struct {
 	mu             sync.Mutex    // guards the next fields
-	lastProblem    Health        // last finding other than a lie; only Check makes it HealthGood again
-	lastCorruption time.Time     // time of the last lie
+	lastProblem    Health        // last finding other than corruption; only CheckHealth makes it HealthGood again
+	lastCorruption time.Time     // time of the last corrupt copy
 	latency        time.Duration // moving average of the time to the first byte
 }
 
@@ -62,7 +62,7 @@ func (s *Client) ReportHealth(h Health) {
 	s.health.lastProblem = h
 }
 
-// Latency returns the usual time from a request to the first byte of its answer.
+// Latency returns the usual time from a request to the first byte of its response.
 func (s *Client) Latency() time.Duration {
 	s.health.mu.Lock()
 	defer s.health.mu.Unlock()
@@ -75,7 +75,7 @@ func (s *Client) observeLatency(begin time.Time) {
 	s.health.latency += (time.Since(begin) - s.health.latency) / 4
 }
 
-// recordFailure records a failure and returns it. A request that the caller has cancelled says nothing.
+// recordFailure records a failure and returns it. A request that the caller has canceled says nothing.
 func (s *Client) recordFailure(ctx context.Context, err error) error {
 	if err != nil && !errors.Is(ctx.Err(), context.Canceled) {
 		s.ReportHealth(healthFromError(err))
@@ -107,8 +107,8 @@ func s3ErrorCode(err error) string {
 }
 
 func httpStatusOf(err error) int {
-	if answer, ok := errors.AsType[*smithyhttp.ResponseError](err); ok {
-		return answer.HTTPStatusCode()
+	if response, ok := errors.AsType[*smithyhttp.ResponseError](err); ok {
+		return response.HTTPStatusCode()
 	}
 	return 0
 }

@@ -4,7 +4,7 @@
 // follows both, and tells package blob which stores to use. It guarantees:
 //
 //   - A store gets no blob before it has passed a probe.
-//   - A store gets no blob while its secret names another place than the catalog does.
+//   - A store gets no blob while its secret names another location than the catalog does.
 //   - A store whose secret is deleted gets no new request.
 //   - Unless it is forced, no drain or removal leaves a bucket or a blob below its class.
 package backendmanager

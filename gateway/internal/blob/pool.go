@@ -16,7 +16,7 @@ type bufferPool struct {
 
 	mu          sync.Mutex               // guards the next fields
 	free        [][]byte                 // buffers that were used before
-	tenantSlots map[string]chan struct{} // like places, for each tenant
+	tenantSlots map[string]chan struct{} // like slots, for each tenant
 }
 
 func newBufferPool(memory int64) *bufferPool {

@@ -53,8 +53,8 @@ type reader struct {
 	store     *Store
 	ctx       context.Context
 	source    ReadSource   // its Segments begin with the current one
-	offset    int64        // position in these segments of the byte after ready
-	remaining int64        // bytes to return after ready
+	offset    int64        // position in these segments of the byte after buffered
+	remaining int64        // bytes to return after buffered
 	buffered  []byte       // authenticated plaintext that was not returned yet
 	stream    *chunkStream // nil between two stores or segments
 }

@@ -51,7 +51,7 @@ func (s *Store) Repair(ctx context.Context, b catalog.Blob) (copies []catalog.Co
 	return copies, verified, err
 }
 
-// readAndVerify fills data with the holder's copy, and checks it.
+// readAndVerify fills data with the replica's copy, and checks it.
 func (h replica) readAndVerify(ctx context.Context, b catalog.Blob, data []byte) error {
 	err := h.ReadFullAt(ctx, h.objectName, 0, data)
 	if err == nil && sha256.Sum256(data) != b.SHA256 {

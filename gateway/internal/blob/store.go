@@ -7,7 +7,7 @@
 // guarantees:
 //
 //   - A store sees random names and ciphertext.
-//   - Only the function spread sends blobs, and only to stores that their rule allows.
+//   - Only the method replicate sends blobs, and only to stores that their rule allows.
 //   - Write returns after a quorum of stores has every segment, and the body has ended well.
 //   - No byte is given out before it was authenticated.
 //   - Each copy has a name of its own, which is written once.

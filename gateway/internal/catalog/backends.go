@@ -23,7 +23,7 @@ const (
 	BackendRemoved  BackendState = "removed"
 )
 
-// BackendRecord is a store that has passed its probe. Its place and bucket never change.
+// BackendRecord is a store that has passed its probe. Its location and bucket never change.
 type BackendRecord struct {
 	placement.Location
 	Bucket       string
@@ -51,7 +51,7 @@ func (stores BackendMap) AreActive(names []string) bool {
 	return !slices.ContainsFunc(names, func(name string) bool { return stores[name].State != BackendActive })
 }
 
-// CheckLocationUnchanged returns an error if a store is on record with another place or bucket. Its blobs would be
+// CheckLocationUnchanged returns an error if a store is registered with another location or bucket. Its blobs would be
 // lost, or lie in a country that their lock forbids.
 func (stores BackendMap) CheckLocationUnchanged(place placement.Location, bucket string) error {
 	was, known := stores[place.Name]

@@ -192,7 +192,7 @@ func (tx *transaction) addToPlacement(b Blob) error {
 		b.placementID(), b.Rule.Class.Name, string(b.Rule.Lock), strings.Join(b.BackendNames(), ","), b.Size)
 }
 
-// removeFromPlacement undoes place.
+// removeFromPlacement undoes addToPlacement.
 func (tx *transaction) removeFromPlacement(b Blob) error {
 	id := b.placementID()
 	if err := tx.execLogged(b.Rule.Lock, "UPDATE placement SET blobs = blobs - 1, size = size - $1 WHERE id = $2", b.Size, id); err != nil {

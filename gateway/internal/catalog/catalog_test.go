@@ -121,22 +121,20 @@ func wantError(t testing.TB, err, want error) {
 	}
 }
 
-// TestCatalog runs one suite on both engines.
-func TestCatalog(t *testing.T) {
+func TestCatalogOnSQLite(t *testing.T) { runSuite(t, engines["SQLite"](t)) }
+
+func TestInteropCatalogOnPostgreSQL(t *testing.T) { runSuite(t, engines["PostgreSQL"](t)) }
+
+// runSuite runs the cases that every engine must pass.
+func runSuite(t *testing.T, e engine) {
 	suite := map[string]func(*testing.T, fixture){
 		"ObjectsAreReadBack": testObjectsAreReadBack, "OneOfManyCreates": testOneConcurrentCreateWins, "BlobsOutliveTheirUses": testBlobsOutliveTheirReferences,
 		"VersionsFollowS3": testVersionsFollowS3, "ListsAreComplete": testListsAreComplete, "LocksHold": testObjectLocksHold, "UploadsEndAtOnce": testUploadsCompleteAtomically,
 		"CopiesAreJudged": testCopiesAreValidated, "RepairsAreNotForgotten": testRepairsAreNotForgotten, "ABackupFollows": testReplayReproducesCatalog,
 		"LostChangesShow": testDivergenceIsDetected, "GoldenDump": testGoldenDump,
 	}
-	for name, start := range engines {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			e := start(t)
-			for name, run := range suite {
-				t.Run(name, func(t *testing.T) { run(t, newFixture(t, e)) })
-			}
-		})
+	for name, run := range suite {
+		t.Run(name, func(t *testing.T) { run(t, newFixture(t, e)) })
 	}
 }
 

@@ -134,7 +134,7 @@ func (tx *transaction) execLogged(lock placement.RegionLock, text string, args .
 	return err
 }
 
-// execLoggedCount is write, and returns the number of changed rows.
+// execLoggedCount is execLogged, and returns the number of changed rows.
 func (tx *transaction) execLoggedCount(lock placement.RegionLock, text string, args ...any) (int64, error) {
 	n, err := tx.exec(text, args...)
 	if n > 0 {

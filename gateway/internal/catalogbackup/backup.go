@@ -1,15 +1,15 @@
 // Package catalogbackup keeps a backup of the catalog in the stores, and restores the catalog from it.
 //
-// The backup is a dump and the changes since, in pieces. The head lists the pieces with their keys, and
+// The backup is a dump and the changes since, in parts. The manifest lists the parts with their keys, and
 // names the catalog. It is a secret in the Nexus cluster, so no store can hide, exchange or bring
-// back a piece.
+// back a part.
 //
-// The package assumes that only gateways write the head. It guarantees:
+// The package assumes that only gateways write the manifest. It guarantees:
 //
 //   - What was acknowledged some seconds ago survives the loss of the catalog, or there is an alarm.
 //   - The rows of a bucket reach only stores that its lock allows.
 //   - A catalog that was replaced, or that has lost changes, never overwrites the backup.
-//   - It deletes no piece. So a cluster that was restored with an older head still finds them.
+//   - It deletes no part. So a cluster that was restored with an older manifest still finds them.
 package catalogbackup
 
 import (
@@ -51,7 +51,7 @@ type Manager struct {
 	Catalog   *catalog.Catalog
 	Blobs     *blob.Store
 	Manifests ManifestStore
-	TempDir   string // where pieces are put together
+	TempDir   string // where parts are put together
 	Log       *slog.Logger
 
 	// Run owns the next two fields.
@@ -59,7 +59,7 @@ type Manager struct {
 	nextDump    time.Time // earliest time for the next one
 
 	mu            sync.Mutex // guards the next fields
-	lastManifest  manifest   // last head that was read
+	lastManifest  manifest   // last manifest that was read
 	laggingSince  time.Time  // time since which the backup lacks the change wanted; zero if it has it
 	awaitedChange int64
 	lastSaveErr   error // result of the last attempt to save
@@ -86,7 +86,7 @@ func isFatal(err error) bool {
 	return errors.Is(err, ErrCatalogReplaced) || errors.Is(err, ErrCatalogStale)
 }
 
-// verifyManifest reads the head, and checks that the catalog continues it.
+// verifyManifest reads the manifest, and checks that the catalog continues it.
 func (b *Manager) verifyManifest(ctx context.Context) (manifest, error) {
 	h, err := readManifest(ctx, b.Manifests)
 	if err != nil {
@@ -203,7 +203,7 @@ func (b *Manager) UsesBackend(store string) bool {
 	return slices.ContainsFunc(b.lastManifest.Parts, func(p part) bool { return slices.Contains(p.Backends, store) })
 }
 
-// ObsoleteBefore returns the time before which no head of the last day has a piece.
+// ObsoleteBefore returns the time before which no manifest of the last day has a part.
 func (b *Manager) ObsoleteBefore() time.Time {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -20,7 +20,7 @@ import (
 
 var check = testkit.NoError
 
-// fakeManifestStore keeps a head in memory.
+// fakeManifestStore keeps a manifest in memory.
 type fakeManifestStore struct {
 	text    string
 	version secret.Version
@@ -180,7 +180,7 @@ func TestBackup(t *testing.T) {
 	})
 }
 
-// A head that an earlier program has written must stay readable, or objects are lost.
+// A manifest that an earlier program has written must stay readable, or objects are lost.
 func TestGoldenManifest(t *testing.T) {
 	want, err := os.ReadFile("testdata/head.json")
 	check(t, err)

@@ -66,5 +66,5 @@ func (b blobFile) Blob(_ context.Context, id catalog.BlobID) (catalog.Blob, erro
 	return catalog.Blob{}, catalog.ErrBlobChanged
 }
 
-// MarkForRepair implements blob.Index. A piece is not repaired, because the next dump replaces it.
+// MarkForRepair implements blob.Index. A part is not repaired, because the next dump replaces it.
 func (blobFile) MarkForRepair(context.Context, catalog.Blob) error { return nil }

@@ -21,13 +21,13 @@ const (
 	minStatementsForNewDump = 100_000
 )
 
-// ManifestStore keeps the head durably.
+// ManifestStore keeps the manifest durably.
 type ManifestStore interface {
-	// BackupManifest returns the current head and its version, which is 0 if there is none yet.
+	// BackupManifest returns the current manifest and its version, which is 0 if there is none yet.
 	BackupManifest(context.Context) (text string, version secret.Version, err error)
-	// SetBackupManifest replaces the given version of the head, or fails with secret.CodeConflict.
+	// SetBackupManifest replaces the given version of the manifest, or fails with secret.CodeConflict.
 	SetBackupManifest(ctx context.Context, text string, version secret.Version) error
-	// BackupManifestChanged signals changes of the head.
+	// BackupManifestChanged signals changes of the manifest.
 	BackupManifestChanged() <-chan struct{}
 }
 
@@ -39,7 +39,7 @@ type manifest struct {
 	version secret.Version
 }
 
-// lastPart returns the last piece, whose Point is the state that the backup restores.
+// lastPart returns the last part, whose Point is the state that the backup restores.
 func (h manifest) lastPart() part {
 	if len(h.Parts) == 0 {
 		return part{}
@@ -47,7 +47,7 @@ func (h manifest) lastPart() part {
 	return h.Parts[len(h.Parts)-1]
 }
 
-// needsDump reports whether a dump should replace the pieces.
+// needsDump reports whether a dump should replace the parts.
 func (h manifest) needsDump(stores *blob.Store) bool {
 	members, changes := stores.Backends(), 0
 	for i, p := range h.Parts {

@@ -17,21 +17,21 @@ import (
 	"github.com/spike-ha/spike-ha/gateway/internal/placement"
 )
 
-// part is a sequence of statements. It has one file for each lock among them, and each file lies in
+// part is a sequence of statements. It has one file for each lock among them, and each file is in
 // stores that its lock allows. A file has lines of JSON, in gzip.
 type part struct {
-	catalog.Checkpoint           // state after the piece
+	catalog.Checkpoint           // state after the part
 	Created            time.Time `json:"made"` // time before its first copy was made
 	Statements         int       `json:"statements"`
 	Size               int64     `json:"size"`   // bytes of its files
 	Backends           []string  `json:"stores"` // all stores with one of its copies
 	Files              blobFile  `json:"files"`  // a list with the body of each file
 	// UnderReplicated has the number of copies for each lock whose file has fewer than usual. 0 means that no store
-	// took the file. All later pieces then leave that lock out, so that its buckets keep an earlier state.
+	// took the file. All later parts then leave that lock out, so that its buckets keep an earlier state.
 	UnderReplicated map[placement.RegionLock]int `json:"short,omitempty"`
 }
 
-// missingLocks returns the locks that the piece leaves out.
+// missingLocks returns the locks that the part leaves out.
 func (p part) missingLocks() (locks []placement.RegionLock) {
 	for lock, copies := range p.UnderReplicated {
 		if copies == 0 {
@@ -59,7 +59,7 @@ func describeLockedBuckets(lock placement.RegionLock) string {
 	return "the buckets with the region lock " + string(lock)
 }
 
-// numberedStatement is a statement, with its position in the piece.
+// numberedStatement is a statement, with its position in the part.
 type numberedStatement struct {
 	Position int `json:"position"`
 	catalog.Statement
@@ -117,7 +117,7 @@ func writePart(ctx context.Context, stores *blob.Store, dir string, compress boo
 	var files []blobFile
 	defer func() {
 		for _, f := range files {
-			if err != nil { // no head will name them, and the next attempt comes soon
+			if err != nil { // no manifest will name them, and the next attempt comes soon
 				f.discard(stores)
 			}
 		}
@@ -146,7 +146,7 @@ func writePart(ctx context.Context, stores *blob.Store, dir string, compress boo
 // fallbackClasses are tried in this order, because few copies are better than none.
 var fallbackClasses = []placement.StorageClass{{Copies: 3, MinRegions: 2}, {Copies: 2, MinSites: 2}, {Copies: 1}}
 
-// storeFile stores a body of the piece.
+// storeFile stores a body of the part.
 func (p *part) storeFile(ctx context.Context, stores *blob.Store, data io.ReaderAt, size int64, lock placement.RegionLock) (_ blobFile, err error) {
 	to := blob.WriteTarget{Folder: blob.BackupsFolder, Key: blob.NewKey()}
 	var content blob.WriteResult
@@ -168,7 +168,7 @@ func (p *part) storeFile(ctx context.Context, stores *blob.Store, data io.Reader
 	return newBlobFile(to, content), err
 }
 
-// read passes the statements of the piece to apply, in their order, without those of some locks.
+// read passes the statements of the part to apply, in their order, without those of some locks.
 func (p part) read(ctx context.Context, stores *blob.Store, without []placement.RegionLock, apply func(catalog.Statement) error) error {
 	list, err := p.Files.open(ctx, stores)
 	if err != nil {

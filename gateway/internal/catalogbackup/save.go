@@ -11,7 +11,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// fullPartSize is the size from which a piece is not joined with others any more.
+// fullPartSize is the size from which a part is not joined with others any more.
 const fullPartSize = 4 << 20
 
 // Save returns nil once the backup has all changes from before the call. So it also proves that this
@@ -37,7 +37,7 @@ func (b *Manager) Save(ctx context.Context) error {
 	return err
 }
 
-// appendChanges adds one piece with changes. A lock whose stores all fail is left out, so that it does not hold
+// appendChanges adds one part with changes. A lock whose stores all fail is left out, so that it does not hold
 // up the others.
 func (b *Manager) appendChanges(ctx context.Context, h manifest) error {
 	if len(h.Parts) == 0 {
@@ -60,8 +60,8 @@ func (b *Manager) appendChanges(ctx context.Context, h manifest) error {
 	}
 }
 
-// mergeSmallParts takes the last pieces off a head, as long as they are not larger than what follows them. It returns
-// their changes with the new ones. So there are few pieces, and each change is sent only a few times.
+// mergeSmallParts takes the last parts off a manifest, as long as they are not larger than what follows them. It returns
+// their changes with the new ones. So there are few parts, and each change is sent only a few times.
 func (b *Manager) mergeSmallParts(ctx context.Context, h manifest, statements []catalog.Statement, end catalog.Checkpoint) (manifest, statementProducer) {
 	keep := len(h.Parts)
 	for count := len(statements); keep > 1; keep-- {
@@ -91,7 +91,7 @@ func sliceProducer(statements []catalog.Statement, end catalog.Checkpoint) state
 	}
 }
 
-// appendPart stores a piece with changes, and appends it to the head.
+// appendPart stores a part with changes, and appends it to the manifest.
 func (b *Manager) appendPart(ctx context.Context, h manifest, without []placement.RegionLock, changes statementProducer) error {
 	p, err := writePart(ctx, b.Blobs, b.TempDir, false, without, changes)
 	if err != nil {
@@ -101,7 +101,7 @@ func (b *Manager) appendPart(ctx context.Context, h manifest, without []placemen
 	return h.write(ctx, b.Manifests)
 }
 
-// writeFullDump replaces all pieces by one.
+// writeFullDump replaces all parts by one.
 func (b *Manager) writeFullDump(ctx context.Context) error {
 	p, err := writePart(ctx, b.Blobs, b.TempDir, true, nil, func(emit func(catalog.Statement) error) (catalog.Checkpoint, error) {
 		return b.Catalog.Dump(ctx, emit)
@@ -123,7 +123,7 @@ func (b *Manager) writeFullDump(ctx context.Context) error {
 	return err
 }
 
-// catchUp adds pieces to a head that is not written yet, until it has the change with a number.
+// catchUp adds parts to a manifest that is not written yet, until it has the change with a number.
 func (b *Manager) catchUp(ctx context.Context, h *manifest, number int64) error {
 	for h.lastPart().Number < number {
 		statements, end, err := b.Catalog.ChangesAfter(ctx, h.lastPart().Number, fullPartSize)

@@ -9,7 +9,7 @@
 //	buckets/NAME/ID  key that encrypts the objects of a bucket
 //	sessions         key for temporary credentials
 //	namespace        key for hashed names
-//	catalogue        head of the catalog's backup
+//	catalogue        manifest of the catalog's backup
 //
 // The package keeps them in memory only. It guarantees:
 //
@@ -126,7 +126,7 @@ func (s *Cache) loadAll(ctx context.Context) error {
 	return nil
 }
 
-// reloadSecret reads one secret into settings.
+// reloadSecret reads one secret into a cache.
 func (s *Cache) reloadSecret(ctx context.Context, into *cachedSecrets, path string) error {
 	name := strings.TrimPrefix(path, s.prefix)
 	if name == backupManifestSecret {

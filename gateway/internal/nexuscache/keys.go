@@ -16,7 +16,7 @@ var ErrBucketKeyRevoked = errors.New("the key of the bucket is revoked")
 
 var errDeleted = errors.New("was deleted")
 
-// backupManifestSecret is the secret with the head of the catalog's backup.
+// backupManifestSecret is the secret with the manifest of the catalog's backup.
 const backupManifestSecret = "catalogue"
 
 func (s *Cache) deletedSecretError(name string) error {
@@ -41,11 +41,11 @@ func (s *Cache) remove(ctx context.Context, name string) error {
 
 // getIrreplaceable returns a secret that nothing can replace. fields is nil if it never existed.
 func (s *Cache) getIrreplaceable(ctx context.Context, name string) (fields map[string]string, version secret.Version, err error) {
-	fields, answer, err := s.client.Get(ctx, s.prefix+name, 0)
+	fields, response, err := s.client.Get(ctx, s.prefix+name, 0)
 	refusal, _ := errors.AsType[*secret.Error](err)
 	switch {
 	case err == nil:
-		return fields, answer.Version, nil
+		return fields, response.Version, nil
 	case secret.CodeOf(err) != secret.CodeNotFound:
 		return nil, 0, fmt.Errorf("reading %s%s: %w", s.prefix, name, err)
 	case refusal.Reason == secret.ReasonDeleted:

@@ -16,7 +16,7 @@ import (
 
 const (
 	// unusedBlobRetention is how long unused blobs stay. Reads in flight still find them, and so does a catalog that
-	// is restored with an older head. It is well above catalog.MaxUncommittedCopyAge.
+	// is restored with an older manifest. It is well above catalog.MaxUncommittedCopyAge.
 	unusedBlobRetention = day
 	// sweepTimeout is the longest time for one store, which could list names without end.
 	sweepTimeout = 12 * time.Hour
@@ -68,7 +68,7 @@ func (w *Worker) DeleteOrphanedCopies(ctx context.Context, now time.Time) error 
 // deleteOrphansInFolder deletes the stray copies in one folder of a store that were made before a time.
 func (w *Worker) deleteOrphansInFolder(ctx context.Context, m blob.Backend, folder blob.Folder, before time.Time) error {
 	prefix := w.Blobs.CopyNamePrefix(folder)
-	// A store that is drained keeps its copies, because an earlier head of the backup names them.
+	// A store that is drained keeps its copies, because an earlier manifest of the backup names them.
 	for after := prefix; m.Active && w.Blobs.Backends()[m.Name] == m; {
 		names, err := m.List(ctx, prefix, after)
 		if err != nil || len(names) == 0 {

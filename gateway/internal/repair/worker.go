@@ -36,7 +36,7 @@ const (
 type Backup interface {
 	// Save returns nil once the backup has all earlier changes, and only for the current catalog.
 	Save(context.Context) error
-	// ObsoleteBefore returns the time before which pieces of the backup are not needed.
+	// ObsoleteBefore returns the time before which parts of the backup are not needed.
 	ObsoleteBefore() time.Time
 }
 

@@ -26,7 +26,7 @@ type signingKeyProvider struct {
 	secrets               Secrets
 }
 
-// DeriveSigningKey implements auth.SigningKeyProvider. The library does not authorise admins.
+// DeriveSigningKey implements auth.SigningKeyProvider. The library does not authorize admins.
 func (a signingKeyProvider) DeriveSigningKey(id, token, date, region, service string) ([]byte, auth.Account, error) {
 	_, secret, err := a.secrets.LookupCaller(id, token)
 	if err == authz.ErrUnknownAccessKey {
@@ -42,7 +42,7 @@ func (a signingKeyProvider) DeriveSigningKey(id, token, date, region, service st
 }
 
 // ResolveAccounts returns the principals of a policy that are not valid. It does not say which exist,
-// because the library asks before the caller is authorised.
+// because the library asks before the caller is authorized.
 func (signingKeyProvider) ResolveAccounts(principals []string) ([]string, error) {
 	return slices.DeleteFunc(principals, func(p string) bool { return s3policy.CheckPrincipal(p) == nil }), nil
 }
@@ -59,7 +59,7 @@ type bucketWithPolicy struct {
 	policy *s3policy.Policy
 }
 
-// authorizedRequest is a request that has passed the door.
+// authorizedRequest is a request whose caller was authenticated and authorized.
 type authorizedRequest struct {
 	*handler
 	httpCtx      *fasthttp.RequestCtx
@@ -97,7 +97,7 @@ func (o *handler) authenticate(ctx context.Context) (c *authorizedRequest, err e
 	return c, err
 }
 
-// authorizeObject is the door of every operation on a bucket and its objects.
+// authorizeObject authenticates, authorizes and audits an operation on a bucket and its objects.
 func (o *handler) authorizeObject(ctx context.Context, action authz.Action, name, key, version string) (*authorizedRequest, error) {
 	c, err := o.authenticate(ctx)
 	if err != nil {
@@ -115,7 +115,7 @@ func (o *handler) authorizeBucket(ctx context.Context, action authz.Action, name
 	return o.authorizeObject(ctx, action, name, "", "")
 }
 
-// authorizeTenant is the door of the operations that need no bucket to exist.
+// authorizeTenant is authorizeObject for the operations that need no bucket to exist.
 func (o *handler) authorizeTenant(ctx context.Context, action authz.Action, name string) (*authorizedRequest, error) {
 	c, err := o.authenticate(ctx)
 	if err != nil {
@@ -148,7 +148,7 @@ func (c *authorizedRequest) authorize(action authz.Action) error {
 	return nil
 }
 
-// auditDecision writes a decision to the audit log. Without a record there is no answer.
+// auditDecision writes a decision to the audit log. Without a record there is no response.
 func (o *handler) auditDecision(request *fasthttp.RequestCtx, r audit.Record, allowed, durable bool) error {
 	r.RequestID, _ = request.UserValue(string(utils.ContextKeyRequestID)).(string)
 	request.SetUserValue(auditedKey{}, true)
@@ -207,7 +207,7 @@ func (c *authorizedRequest) conditionValues(key string) []string {
 }
 
 // isSubresourceGet reports whether the client asks for a setting. The library also calls the same methods
-// for its own checks, before other operations. It then gets an answer that reveals and decides nothing.
+// for its own checks, before other operations. It then gets a response that reveals and decides nothing.
 func isSubresourceGet(ctx context.Context, setting string) bool {
 	request := ctx.(*fasthttp.RequestCtx)
 	return request.IsGet() && request.QueryArgs().Has(setting)

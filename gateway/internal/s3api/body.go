@@ -23,7 +23,7 @@ func (c *authorizedRequest) uploadBody(body io.Reader, size int64) (io.Reader, i
 	if !c.httpCtx.IsPost() {
 		return body, size, nil
 	}
-	// The library takes the fields after a form's file for a part of that file. admit has limited the size.
+	// The library takes the fields after a form's file for a part of that file. admitRequest has limited the size.
 	_, params, _ := mime.ParseMediaType(string(c.httpCtx.Request.Header.ContentType())) // the library has checked it
 	rest, err := io.ReadAll(body)
 	file, _, _ := bytes.Cut(rest, []byte("\r\n--"+params["boundary"]+"\r\n"))

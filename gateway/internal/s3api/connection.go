@@ -13,7 +13,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/connlimit"
 )
 
-// A client's connection has three layers. At the bottom, connection limits bytes and time. The gate
+// A client's connection has three layers. At the bottom, limitedConn limits bytes and time. The limiter
 // decides which connections stay. At the top, lingeringTLSConn encrypts.
 
 // limitedListener accepts connections with limits.
@@ -47,7 +47,7 @@ func (c *limitedConn) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-// tlsListener adds TLS to the connections of a gate.
+// tlsListener adds TLS to the connections of a limiter.
 type tlsListener struct {
 	*connlimit.Listener
 	config *tls.Config
@@ -62,11 +62,11 @@ func (l tlsListener) Accept() (net.Conn, error) {
 	return &lingeringTLSConn{Conn: tls.Server(c, l.config), ctx: l.ctx}, nil
 }
 
-// lingeringTLSConn is what the HTTP server uses. Its last answer reaches a client that still sends.
+// lingeringTLSConn is what the HTTP server uses. Its last response reaches a client that still sends.
 type lingeringTLSConn struct {
 	*tls.Conn
 	ctx             context.Context
-	responseWritten atomic.Bool // an answer was written, and the connection is not idle yet
+	responseWritten atomic.Bool // a response was written, and the connection is not idle yet
 }
 
 func (c *lingeringTLSConn) Write(p []byte) (int, error) {
@@ -75,7 +75,7 @@ func (c *lingeringTLSConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// Close ends the connection. After an answer it closes in stages, unless the gateway stops. The
+// Close ends the connection. After a response it closes in stages, unless the gateway stops. The
 // HTTP server then closes connections one after the other, and none may hold it up.
 func (c *lingeringTLSConn) Close() error {
 	if c.responseWritten.Swap(false) && c.ctx.Err() == nil {
@@ -86,10 +86,10 @@ func (c *lingeringTLSConn) Close() error {
 
 // drainBeforeClose ends the gateway's direction, and discards what arrives until the client closes its own.
 // Unread bytes would make the kernel reset the connection, and the client would see "broken pipe"
-// instead of the answer (RFC 9112, section 9.6).
+// instead of the response (RFC 9112, section 9.6).
 //
-// It waits for clientIdleTimeout at most. The connection keeps its place in the gate meanwhile, and
-// the gate can drop it for a new one.
+// It waits for clientIdleTimeout at most. The connection keeps its slot in the limiter meanwhile, and
+// the limiter can drop it for a new one.
 func (c *lingeringTLSConn) drainBeforeClose() {
 	socket := connlimit.UnderlyingConn(c).(*limitedConn).Conn.(*net.TCPConn)
 	deadline := time.Now().Add(clientIdleTimeout)

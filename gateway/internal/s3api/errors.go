@@ -29,15 +29,15 @@ func accessDenied(why string) s3err.APIError {
 	return s3err.APIError{Code: "AccessDenied", Description: why, HTTPStatusCode: http.StatusForbidden}
 }
 
-// slowDown is the answer after which all clients retry.
+// slowDown is the response after which all clients retry.
 func slowDown(why string) s3err.APIError {
 	return s3err.APIError{Code: "SlowDown", Description: why + " Nothing was changed.", HTTPStatusCode: http.StatusServiceUnavailable}
 }
 
 // s3ErrorTable is the only table of errors. The first row that fits decides.
 var s3ErrorTable = []struct {
-	cause  error
-	answer s3err.S3Error
+	cause    error
+	response s3err.S3Error
 }{
 	{catalog.ErrOutcomeUnknown, errInternal},
 	{catalog.ErrUnavailable, slowDown("The gateway's catalog database is not responding.")},
@@ -68,11 +68,11 @@ var s3ErrorTable = []struct {
 func toS3Error(err error) s3err.S3Error {
 	for _, row := range s3ErrorTable {
 		if errors.Is(err, row.cause) {
-			return row.answer
+			return row.response
 		}
 	}
-	if answer, ok := errors.AsType[s3err.S3Error](err); ok {
-		return answer
+	if response, ok := errors.AsType[s3err.S3Error](err); ok {
+		return response
 	}
 	if _, ok := errors.AsType[*secret.Error](err); ok {
 		return errNexusUnavailable
@@ -85,9 +85,9 @@ func (o *handler) translateError(err *error) {
 	if *err == nil {
 		return
 	}
-	answer := toS3Error(*err)
-	if base := answer.BaseError(); base == errInternal || base == errNexusUnavailable {
+	response := toS3Error(*err)
+	if base := response.BaseError(); base == errInternal || base == errNexusUnavailable {
 		o.Log.Error("an S3 request failed", "error", *err)
 	}
-	*err = answer
+	*err = response
 }

@@ -91,7 +91,7 @@ func (o *handler) PutObjectLockConfiguration(ctx context.Context, name string, t
 func (o *handler) authorizeObjectLock(ctx context.Context, action authz.Action, name, key, version string) (*authorizedRequest, error) {
 	c, err := o.authorizeObject(ctx, action, name, key, version)
 	if err == nil && c.bucket.ObjectLock == nil {
-		_, err = c.objectMeta() // a missing object is the more useful answer
+		_, err = c.objectMeta() // a missing object is the more useful response
 		err = failIf(err, true, s3err.ErrMissingObjectLockConfiguration)
 	}
 	return c, err

@@ -1,16 +1,16 @@
 // Package s3api serves S3 over TLS.
 //
-// The library versitygw parses requests, checks signatures (SigV4) and writes answers. The methods of
-// operations are its backend. The library's own authorisation and locks are off: it locks owners out of
+// The library versitygw parses requests, checks signatures (SigV4) and writes responses. The methods of
+// handler are its backend. The library's own authorization and locks are off: it locks owners out of
 // their buckets, and checks locks outside of the transaction.
 //
 // The package assumes that any client can reach its port. It guarantees:
 //
-//   - An operation gets its bucket only from enter, which authorises and records first.
+//   - An operation gets its bucket only from an authorize method, which decides and records first.
 //   - An object is visible after its whole body was checked, or never.
 //   - After SlowDown nothing has changed. After InternalError the change may have happened.
 //   - A refusal reaches a client that is still sending its body. The client has 30 s to end or to
-//     read. It has less if the gateway stops, or needs the place of the connection.
+//     read. It has less if the gateway stops, or needs the slot of the connection.
 //   - What is not implemented is answered with 501, and never ignored.
 package s3api
 
@@ -99,7 +99,7 @@ func Listen(c Config) (*Server, error) {
 	// The library wants a root user. Its secret never leaves this process.
 	root := middlewares.RootUserConfig{Access: rand.Text(), Secret: rand.Text()}
 	library, err := s3api.New(o, root, c.Region, signingKeyProvider{secrets: c.Secrets}, nil, nil, nil, nil, s3api.WithQuiet(), s3api.WithKeepAlive(),
-		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections), // the gate's limit comes first
+		s3api.WithConcurrencyLimiter(2*maxConnections, 2*maxConnections), // the connection limiter's limit comes first
 		s3api.WithMiddleware("/", s.limitAndAudit))
 	if err != nil {
 		return nil, err

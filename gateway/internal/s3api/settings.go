@@ -158,7 +158,7 @@ func (o *handler) DeleteBucketOwnershipControls(ctx context.Context, name string
 	return o.PutBucketOwnershipControls(ctx, name, "")
 }
 
-// nilIfZero returns nil for a zero value, which then is not in the answer.
+// nilIfZero returns nil for a zero value, which then is not in the response.
 func nilIfZero[T comparable](value T) *T {
 	if value == *new(T) {
 		return nil

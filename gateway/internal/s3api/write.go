@@ -116,7 +116,7 @@ func (c *authorizedRequest) bucketKey() (blob.Key, error) {
 }
 
 // storeBody sends a body to the stores, under the region lock of the call's bucket. The caller must then commit
-// it, and pass the result to settle.
+// it, and pass the result to discardIfFailed.
 func (c *authorizedRequest) storeBody(body io.Reader, size int64, class string, want catalog.Checksum) (s uncommittedBody, err error) {
 	if size < 0 || size > maxObjectSize {
 		return s, s3err.GetEntityTooLargeErr(size, maxObjectSize)
@@ -156,7 +156,7 @@ func (c *authorizedRequest) commitObject(s uncommittedBody, meta catalog.ObjectM
 	return o, c.discardIfFailed(s, err)
 }
 
-// responseVersionID returns the id of a version for an answer. A bucket that never had versions names none.
+// responseVersionID returns the id of a version for a response. A bucket that never had versions names none.
 func (c *authorizedRequest) responseVersionID(o catalog.Object) string {
 	if c.bucket.Versioning == "" && o.Version == catalog.NullVersionID {
 		return ""

@@ -31,17 +31,15 @@ type Postgres struct {
 // nobodyUID is the user that runs the server if the test runs as root, which PostgreSQL refuses.
 const nobodyUID = 65534
 
-// StartPostgres starts a server. If none is installed, it skips the test, except in CI.
+// StartPostgres starts a server. Only tests named TestInterop… may call it.
 func StartPostgres(t testing.TB) *Postgres {
 	t.Helper()
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/initdb")
 	if path, err := exec.LookPath("initdb"); err == nil {
 		found = append(found, path)
 	}
-	if len(found) == 0 && os.Getenv("CI") != "" {
-		t.Fatal("PostgreSQL is not installed")
-	} else if len(found) == 0 {
-		t.Skip("NOT TESTED: PostgreSQL is not installed")
+	if len(found) == 0 {
+		t.Fatal("this test needs PostgreSQL (initdb), which is not installed; run tools/install-interop")
 	}
 	dir, err := os.MkdirTemp("", "pg") // short, because the paths of sockets are limited
 	NoError(t, err)
@@ -110,7 +108,7 @@ func (p *Postgres) CreateDatabase(t testing.TB) string {
 }
 
 // DropCommitResponses returns another URL for a database. Behind it, a transaction that contains the text marker
-// commits, but its client loses the connection instead of getting the answer.
+// commits, but its client loses the connection instead of getting the response.
 func (p *Postgres) DropCommitResponses(url, marker string) string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	NoError(p.t, err)
@@ -137,7 +135,7 @@ func (p *Postgres) relay(client net.Conn, marker []byte) {
 			return true
 		})
 	}()
-	forward(client, server, func(answer []byte) bool { return !marked.Load() || !bytes.Contains(answer, []byte("COMMIT")) })
+	forward(client, server, func(response []byte) bool { return !marked.Load() || !bytes.Contains(response, []byte("COMMIT")) })
 }
 
 // forward copies bytes for as long as pass returns true.

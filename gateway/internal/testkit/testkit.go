@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"os"
@@ -38,7 +39,24 @@ func NoError(t testing.TB, err error) {
 	}
 }
 
-// LocationOf returns the place of a store whose name begins with its country, such as de-1.
+// ErrOf returns only the error of a call.
+func ErrOf[T any](_ T, err error) error { return err }
+
+// Expect returns nil if ok, and otherwise an error with the given text.
+func Expect(ok bool, format string, args ...any) error {
+	if ok {
+		return nil
+	}
+	return fmt.Errorf(format, args...)
+}
+
+// Zeros is an endless reader of zero bytes.
+type Zeros struct{}
+
+// Read implements io.Reader.
+func (Zeros) Read(p []byte) (int, error) { clear(p); return len(p), nil }
+
+// LocationOf returns the location of a store whose name begins with its country, such as de-1.
 func LocationOf(name string) placement.Location {
 	return placement.Location{Name: name, Provider: "Provider " + name, Region: "region-" + name, Country: strings.ToUpper(name[:2])}
 }

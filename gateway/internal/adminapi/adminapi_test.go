@@ -1,0 +1,53 @@
+package adminapi_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+
+	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit"
+	"github.com/spike-ha/spike-ha/gateway/internal/testkit/gatewaytest"
+	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+)
+
+func TestMain(m *testing.M) { gatewaytest.Main(m) }
+
+var check = testkit.NoError
+
+// A workload exchanges its SVID for temporary credentials, which have the rights of its identity.
+func TestIdentityBecomesCredentials(t *testing.T) {
+	t.Parallel()
+	g := gatewaytest.NewEnv(t, "de-2", "ch-1").NewGateway().Start(t)
+	g.CreateBucket(t, "photos")
+	owner, bucket := g.Client("owner"), new("photos")
+	check(t, gatewaytest.Upload(owner, "photos", "private", testkit.RandomBytes(100)))
+	check(t, gatewaytest.Upload(owner, "photos", "shared/a", testkit.RandomBytes(100)))
+	read := func(c *s3.Client, key string) func() error {
+		return func() error { return testkit.ErrOf(gatewaytest.Download(c, "photos", key)) }
+	}
+	setPolicy := func(t *testing.T, statements string) {
+		check(t, testkit.ErrOf(owner.PutBucketPolicy(t.Context(), &s3.PutBucketPolicyInput{Bucket: bucket, Policy: new(`{"Version":"2012-10-17","Statement":[` + statements + `]}`)})))
+	}
+
+	workload := g.AdminClient("/shop/web")
+	given, err := workload.Credentials(t.Context())
+	check(t, err)
+	if end := g.Nexus.IdentitySource("/shop/web").Expiry(); given.Expiration.After(end) {
+		t.Errorf("the credentials end at %s, the SVID at %s", given.Expiration, end)
+	}
+	session := g.ClientWith(aws.Credentials{AccessKeyID: given.AccessKeyID, SecretAccessKey: given.SecretAccessKey, SessionToken: given.SessionToken})
+	gatewaytest.WantCode(t, read(session, "shared/a")(), "AccessDenied")
+	setPolicy(t, `{"Effect":"Allow","Principal":"arn:aws:iam:::spiffe/`+nodetest.TrustDomain+`/shop/*","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"}`)
+	check(t, read(session, "shared/a")())
+	g.PutSecret("workloads/shop", "spiffeid", "prefix:spiffe://"+nodetest.TrustDomain+"/shop/", "tenant", "acme", "right", "read")
+	gatewaytest.AwaitCode(t, "", read(session, "private"))
+	g.PutSecret("workloads/web", "spiffeid", "exact:spiffe://"+nodetest.TrustDomain+"/shop/web", "tenant", "acme", "right", "read", "country", "mistyped")
+	gatewaytest.AwaitCode(t, "AccessDenied", read(session, "private"))
+	g.PutSecret("sessions", "key", strings.Repeat("0f", 32))
+	gatewaytest.AwaitCode(t, "InvalidToken", read(session, "shared/a"))
+	gatewaytest.WantCode(t, testkit.ErrOf(workload.Status(t.Context())), "denied")
+	gatewaytest.WantCode(t, testkit.ErrOf(workload.Remove(t.Context(), objects.RemoveRequest{Name: "de-1", Force: true})), "denied")
+}
