@@ -482,7 +482,7 @@ func confirmIrreversible(c *cli.Context, question string) error {
 	return confirmAction(c, question+" This cannot be undone")
 }
 
-// confirmAction is confirm for a reversible action.
+// confirmAction is confirmIrreversible for a reversible action.
 func confirmAction(c *cli.Context, question string) error {
 	if c.Bool("yes") {
 		return nil

@@ -41,16 +41,16 @@ func encrypt(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	var answer struct {
+	var response struct {
 		Nonce      []byte `json:"nonce"`
 		Ciphertext []byte `json:"ciphertext"`
 	}
-	if err := cl.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": plain}, &answer); err != nil {
+	if err := cl.CallSpike(ctx, types.SpikeRouteEncrypt, "", map[string][]byte{"plaintext": plain}, &response); err != nil {
 		return err
 	}
-	framed := append(append([]byte{cipherVersion}, answer.Nonce...), answer.Ciphertext...)
+	framed := append(append([]byte{cipherVersion}, response.Nonce...), response.Ciphertext...)
 	if c.String("format") != "table" {
-		return printResult(c, map[string]any{"version": cipherVersion, "nonce": answer.Nonce, "ciphertext": answer.Ciphertext}, nil)
+		return printResult(c, map[string]any{"version": cipherVersion, "nonce": response.Nonce, "ciphertext": response.Ciphertext}, nil)
 	}
 	if c.IsSet("out") {
 		return writeCipherOutput(c, framed)
@@ -78,16 +78,16 @@ func decrypt(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	var answer struct {
+	var response struct {
 		Plaintext []byte `json:"plaintext"`
 	}
-	if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonceSize], "ciphertext": framed[1+cipherNonceSize:]}, &answer); err != nil {
+	if err := cl.CallSpike(ctx, types.SpikeRouteDecrypt, "", map[string]any{"version": cipherVersion, "nonce": framed[1 : 1+cipherNonceSize], "ciphertext": framed[1+cipherNonceSize:]}, &response); err != nil {
 		return err
 	}
 	if c.String("format") != "table" {
-		return printResult(c, map[string]any{"plaintext": answer.Plaintext}, nil)
+		return printResult(c, map[string]any{"plaintext": response.Plaintext}, nil)
 	}
-	return writeCipherOutput(c, answer.Plaintext)
+	return writeCipherOutput(c, response.Plaintext)
 }
 
 func readCipherInput(c *cli.Context, limit int64) ([]byte, error) {

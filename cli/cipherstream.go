@@ -64,16 +64,16 @@ func runCipherStream(c *cli.Context, dial dialer, stream cipherStreamFunc) (err 
 		in = io.TeeReader(in, bar)
 	}
 	input := &errorTracker{Reader: in}
-	answer, err := stream(cl, ctx, input)
+	response, err := stream(cl, ctx, input)
 	if input.err != nil {
 		return markLocal(fmt.Errorf("reading the input: %w", input.err))
 	}
 	if err != nil {
 		return err
 	}
-	defer answer.Close()
+	defer response.Close()
 	output := &errorTracker{Writer: out}
-	_, err = io.Copy(output, answer)
+	_, err = io.Copy(output, response)
 	switch {
 	case input.err != nil:
 		return markLocal(fmt.Errorf("reading the input: %w; the output is incomplete", input.err))

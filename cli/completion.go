@@ -84,11 +84,11 @@ func addNameCompletion(cmd *cli.Command) {
 // completeSecretPaths returns the names one level below the folder that the word names.
 func completeSecretPaths(ctx context.Context, cl *client.Client) []string {
 	word := os.Getenv(completionWordEnv)
-	answer, err := cl.List(ctx, types.ListRequest{Prefix: word[:strings.LastIndexByte(word, '/')+1], Folders: true, Limit: 1000})
+	response, err := cl.List(ctx, types.ListRequest{Prefix: word[:strings.LastIndexByte(word, '/')+1], Folders: true, Limit: 1000})
 	if err != nil {
 		return nil
 	}
-	return answer.Keys
+	return response.Keys
 }
 
 func completePeerIDs(ctx context.Context, cl *client.Client) (ids []string) {

@@ -97,19 +97,19 @@ func devStatus(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	var answer devStatusResponse
-	if answer.Report, err = remote.Report(); err != nil {
+	var response devStatusResponse
+	if response.Report, err = remote.Report(); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(c.Context, min(5*time.Second, c.Duration("timeout")))
 	defer cancel()
 	status, failed := remote.Status(ctx)
 	if failed == nil {
-		answer.Cluster = &status
+		response.Cluster = &status
 	}
-	err = printResult(c, answer, func(w io.Writer) {
+	err = printResult(c, response, func(w io.Writer) {
 		rows := [][]string{{"PROCESS", "PID", "STATE", "ADDRESS"}}
-		for _, p := range answer.Processes {
+		for _, p := range response.Processes {
 			pid, state := "-", string(p.State)
 			if p.PID != 0 {
 				pid = strconv.Itoa(p.PID)

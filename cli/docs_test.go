@@ -14,13 +14,16 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/spike-ha/spike-ha/internal/testutil/interop"
 )
 
 // The transcripts in the README and the pages that continue it must be correct. The test runs
 // all commands in one shell, and compares their output with the text below them. "…" matches
 // anything on its line.
-func TestSlowREADME(t *testing.T) {
+func TestInteropREADME(t *testing.T) {
 	t.Parallel()
+	interop.Require(t, "curl", "openssl", "python3")
 	runTranscripts(t, "../README.md", "../docs/applications.md", "../docs/recovery.md")
 }
 
@@ -246,8 +249,9 @@ func TestLinks(t *testing.T) {
 
 // An operator's commands work as the pages show them, one page after the other: on a cluster started by hand, with
 // restarts, moves, other members, a new root key, restores, and the loss of Keepers and disks.
-func TestLongOperatorsPages(t *testing.T) {
+func TestInteropOperatorsPages(t *testing.T) {
 	t.Parallel()
+	interop.Require(t, "curl")
 	script := "set -e\n"
 	for _, name := range []string{"setup", "maintenance", "keys", "archive", "audit", "recovery"} {
 		page, err := os.ReadFile("../docs/" + name + ".md")

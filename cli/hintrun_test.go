@@ -261,7 +261,7 @@ var followedBy = map[string]string{
 	"dev":                  "TestSlowDev",                               // runs the commands where they are advised
 	"key rekey":            "TestLongHintsAfterALostRace",               // while a share set is pending
 	"snapshot probe":       "TestLongHintsAboutABucket",                 // with a store that refuses objects
-	"object store status":  "TestSlowDev",                               // after a drain that was cancelled
+	"object store status":  "TestSlowDev",                               // after a drain that was canceled
 	"snapshot prune":       "TestLongHintsAboutABucket",                 // where the peers may not prune
 	"snapshot schedule":    "TestLongHintsAboutABucket",                 // while a drill hangs
 }

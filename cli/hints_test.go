@@ -42,9 +42,9 @@ func TestFormatKeeperMargin(t *testing.T) {
 		return a
 	}
 	for want, a := range map[string]types.KeepersResponse{
-		"1 above the threshold of 2":                      of(3, "good", "good", "good"),
-		"exactly the threshold of 2":                         of(2, "good", "good", "empty"),
-		"2 below the threshold of 2":                      of(0, "empty", "empty", "empty"),
+		"1 above the threshold of 2":                                of(3, "good", "good", "good"),
+		"exactly the threshold of 2":                                of(2, "good", "good", "empty"),
+		"2 below the threshold of 2":                                of(0, "empty", "empty", "empty"),
 		"2 report holding a share (unverified), the threshold is 2": of(0, "held", "held", "empty"),
 	} {
 		if got := formatKeeperMargin(a); got != want {

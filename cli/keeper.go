@@ -94,25 +94,25 @@ func verifyKeepers(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	var answer types.KeepersResponse
+	var response types.KeepersResponse
 	err = retryUntilDone(ctx, c, func(ctx context.Context) (bool, error) {
-		answer, err = cl.VerifyKeepers(ctx)
-		return err == nil && len(keeperProblems(answer)) == 0, err
+		response, err = cl.VerifyKeepers(ctx)
+		return err == nil && len(keeperProblems(response)) == 0, err
 	})
 	if err != nil {
 		return withRoleHint(err, "superuser, admin or operator")
 	}
-	err = printResult(c, answer, func(w io.Writer) {
-		if len(keeperProblems(answer)) == 0 {
-			fmt.Fprintf(w, "all %d Keepers are good: %s\n", answer.Verified, formatKeeperMargin(answer))
+	err = printResult(c, response, func(w io.Writer) {
+		if len(keeperProblems(response)) == 0 {
+			fmt.Fprintf(w, "all %d Keepers are good: %s\n", response.Verified, formatKeeperMargin(response))
 			return
 		}
-		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n", answer.Verified, answer.Shares, formatKeeperMargin(answer))
+		fmt.Fprintf(w, "%d of %d Keepers are good: %s\n", response.Verified, response.Shares, formatKeeperMargin(response))
 	})
 	if err != nil {
 		return err
 	}
-	if wrong := keeperProblems(answer); len(wrong) > 0 {
+	if wrong := keeperProblems(response); len(wrong) > 0 {
 		for _, fault := range wrong {
 			fmt.Fprintln(c.App.ErrWriter, fault)
 		}

@@ -12,7 +12,7 @@ import (
 func keyCommand() *cli.Command {
 	return &cli.Command{Name: "key", Usage: "manage the encryption keys", Subcommands: []*cli.Command{
 		{Name: "status", Usage: "list the encryption keys, their record counts, and the progress of re-encryption",
-			Description: "Keys are shown by id alone. A retired data key goes to the archive once no record is under it.",
+			Description: "Only the IDs of keys are shown. A retired data key is archived once no record uses it.",
 			Action:      withClient(keyStatus)},
 		{Name: "rotate", Usage: "rotate the encryption keys, and re-encrypt records in the background (role superuser)",
 			Description: "All peers use the new keys at once. What was encrypted before stays readable; records are\nre-encrypted by the leader, and 'spikectl key status' shows how many are left.",
@@ -57,12 +57,12 @@ func pruneKeys(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.PruneKeys(ctx, before)
+	response, err := cl.PruneKeys(ctx, before)
 	if err != nil {
 		return withRoleHint(err, "superuser")
 	}
-	return printResult(c, answer, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "%s dropped\n", pluralize(answer.Pruned, "archived key"))
+	return printResult(c, response, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s dropped\n", pluralize(response.Pruned, "archived key"))
 	})
 }
 

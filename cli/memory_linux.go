@@ -7,7 +7,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// makeTmpfsDir makes a directory for this user in a file system that lies in memory.
+// makeTmpfsDir makes a directory for this user in a file system that is held in memory.
 func makeTmpfsDir() (string, error) {
 	for _, dir := range []string{os.Getenv("XDG_RUNTIME_DIR"), "/dev/shm"} {
 		var fs unix.Statfs_t

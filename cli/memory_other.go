@@ -4,7 +4,7 @@ package cli
 
 import "errors"
 
-// makeTmpfsDir would make a directory in a file system that lies in memory.
+// makeTmpfsDir would make a directory in a file system that is held in memory.
 func makeTmpfsDir() (string, error) {
 	return "", errors.New("--files requires an in-memory file system, which this system does not have: omit the flag")
 }

@@ -8,11 +8,11 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/client/objects"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -120,10 +120,8 @@ func awaitDrain(c *cli.Context, gateway *objects.Client, name string, status obj
 			}
 		}
 		previous = lines
-		select {
-		case <-c.Context.Done():
+		if !wait.Sleep(c.Context, waitRetryInterval) {
 			return status, usageErrorf("interrupted; the drain of %s continues", name)
-		case <-time.After(waitRetryInterval):
 		}
 		ctx, cancel := context.WithTimeout(c.Context, c.Duration("timeout"))
 		next, err := gateway.Status(ctx)

@@ -31,7 +31,7 @@ func operatorCommand() *cli.Command {
 	return &cli.Command{Name: "operator", Usage: "seal or unseal the cluster, and perform break-glass recovery", Subcommands: []*cli.Command{
 		sealCommand(), unsealCommand(),
 		{Name: "keygen", Usage: "generate a key pair for encrypting recovery shares",
-			Description: "The private key goes into FILE, mode 0600; the public key, the recipient, is printed. Both have the form of age\n(https://age-encryption.org), whose tools read them. Keep FILE away from the cluster, and a copy of it.",
+			Description: "The private key goes into FILE, mode 0600; the public key, the recipient, is printed. Both have the form of age\n(https://age-encryption.org), whose tools read them. Keep FILE and a copy of it away from the cluster.",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, Required: true, Usage: "`FILE` for the private key; it must not exist"},
 				&cli.BoolFlag{Name: "x25519", Usage: "generate a plain X25519 key, for tools that do not support the post-quantum hybrid"},
@@ -187,11 +187,11 @@ func recipientsFromFlags(c *cli.Context) ([]string, error) {
 }
 
 func exportPlaintextShares(ctx context.Context, cl *client.Client, dir string) (files []string, err error) {
-	var answer share.ExportResponse
-	if err := cl.CallSpike(ctx, types.SpikeRouteRecover, "", struct{}{}, &answer); err != nil {
+	var response share.ExportResponse
+	if err := cl.CallSpike(ctx, types.SpikeRouteRecover, "", struct{}{}, &response); err != nil {
 		return nil, err
 	}
-	for id, shard := range answer.Shards {
+	for id, shard := range response.Shards {
 		name, err := share.Write(dir, id, shard, false)
 		if err != nil {
 			return nil, err
@@ -276,23 +276,23 @@ func restoreShare(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.Restore(ctx, request)
+	response, err := cl.Restore(ctx, request)
 	if err != nil {
 		return withRoleHint(explainShareRejection(err), "restore")
 	}
-	return printResult(c, answer, func(io.Writer) {
-		if answer.Restored {
+	return printResult(c, response, func(io.Writer) {
+		if response.Restored {
 			fmt.Fprintln(c.App.ErrWriter, "restored: the cluster is unsealing and refills its Keepers")
 			return
 		}
 		given := slices.Collect(func(yield func(string) bool) {
-			for _, n := range answer.Submitted {
+			for _, n := range response.Submitted {
 				if !yield(fmt.Sprint(n)) {
 					return
 				}
 			}
 		})
-		fmt.Fprintf(c.App.ErrWriter, "%s collected (%s), %d more needed\n", pluralize(answer.Collected, "share"), strings.Join(given, ", "), answer.Remaining)
+		fmt.Fprintf(c.App.ErrWriter, "%s collected (%s), %d more needed\n", pluralize(response.Collected, "share"), strings.Join(given, ", "), response.Remaining)
 	})
 }
 

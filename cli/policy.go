@@ -167,11 +167,11 @@ func policyFromYAML(text []byte) (p types.Policy, err error) {
 }
 
 func putPolicy(c *cli.Context, ctx context.Context, cl *client.Client, p types.Policy) error {
-	answer, err := cl.PutPolicy(ctx, p)
+	response, err := cl.PutPolicy(ctx, p)
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is in force\n", p.Name) })
+	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is in force\n", p.Name) })
 }
 
 func getPolicy(c *cli.Context, dial dialer) error {
@@ -226,16 +226,16 @@ func deletePolicy(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.DeletePolicy(ctx, c.Args().First())
+	response, err := cl.DeletePolicy(ctx, c.Args().First())
 	if secret.CodeOf(err) == secret.CodeNotFound { // it may have been applied in S3's format
 		if parts, _ := listPolicyParts(ctx, cl, c.Args().First()); len(parts) > 0 {
-			answer, err = deletePolicyParts(ctx, cl, parts)
+			response, err = deletePolicyParts(ctx, cl, parts)
 		}
 	}
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is deleted\n", c.Args().First()) })
+	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "policy %s is deleted\n", c.Args().First()) })
 }
 
 func formatPattern(p secret.Pattern) string { return string(p.Kind) + ":" + p.Text }

@@ -15,7 +15,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// s3PolicyRegexp recognises a policy in S3's format, even one with a syntax error.
+// s3PolicyRegexp recognizes a policy in S3's format, even one with a syntax error.
 var s3PolicyRegexp = regexp.MustCompile(`(?s)^\s*\{.*"Statement"\s*:`)
 
 // s3PolicyApplyResult is the document of "policy apply" for a file in S3's format.
@@ -47,28 +47,28 @@ func applyS3Policy(c *cli.Context, dial dialer, text []byte) error {
 	incomplete := func(err error) error {
 		return fmt.Errorf("%w; parts of both the old and the new policy may be in force: run the command again", err)
 	}
-	answer := s3PolicyApplyResult{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
+	response := s3PolicyApplyResult{Policies: []types.Policy{}, Deleted: previous, Notes: t.Notes}
 	for _, part := range t.Policies {
 		p := types.Policy{Name: part.Name, SPIFFEID: part.SPIFFEID, Path: part.Path,
 			Permissions: part.Permissions.Names()}
 		if _, err := cl.PutPolicy(ctx, p); err != nil {
 			return incomplete(err)
 		}
-		answer.Policies = append(answer.Policies, p)
-		answer.Deleted = slices.DeleteFunc(answer.Deleted, func(n string) bool { return n == p.Name })
+		response.Policies = append(response.Policies, p)
+		response.Deleted = slices.DeleteFunc(response.Deleted, func(n string) bool { return n == p.Name })
 	}
-	if _, err := deletePolicyParts(ctx, cl, answer.Deleted); err != nil {
+	if _, err := deletePolicyParts(ctx, cl, response.Deleted); err != nil {
 		return incomplete(err)
 	}
 	if len(t.Policies) == 0 {
-		answer.Notes = append(answer.Notes, "the file grants nothing")
+		response.Notes = append(response.Notes, "the file grants nothing")
 	}
-	return printResult(c, answer, func(w io.Writer) {
-		printPolicies(w, answer.Policies)
-		for _, note := range answer.Notes {
+	return printResult(c, response, func(w io.Writer) {
+		printPolicies(w, response.Policies)
+		for _, note := range response.Notes {
 			fmt.Fprintln(c.App.ErrWriter, "Note:", note)
 		}
-		for _, part := range answer.Deleted {
+		for _, part := range response.Deleted {
 			fmt.Fprintf(c.App.ErrWriter, "policy %s of the previous version is deleted\n", part)
 		}
 	})

@@ -58,11 +58,11 @@ func setQuota(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.PutQuota(ctx, q)
+	response, err := cl.PutQuota(ctx, q)
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, formatQuotaLimits(q)) })
+	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s is limited to %s\n", q.Path, formatQuotaLimits(q)) })
 }
 
 func formatQuotaLimits(q types.Quota) string {
@@ -113,9 +113,9 @@ func deleteQuota(c *cli.Context, dial dialer) error {
 		return err
 	}
 	path := strings.TrimSuffix(c.Args().First(), "/")
-	answer, err := cl.DeleteQuota(ctx, path)
+	response, err := cl.DeleteQuota(ctx, path)
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s no longer has a quota\n", path) })
+	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "%s no longer has a quota\n", path) })
 }

@@ -175,16 +175,16 @@ func recoverFromDataDir(c *cli.Context) error {
 			return err
 		}
 	}
-	answer := struct {
+	response := struct {
 		Before      dataDirReport `json:"before"`
 		Incarnation uint64        `json:"incarnation,omitempty"`
 		Lost        []string      `json:"lost"`
 		DryRun      bool          `json:"dryRun"`
 	}{newDataDirReport(before), incarnation, lost, r.DryRun}
 	if r.DryRun {
-		answer.Incarnation = 0 // the actual recovery chooses a new one
+		response.Incarnation = 0 // the actual recovery chooses a new one
 	}
-	return printResult(c, answer, func(io.Writer) {
+	return printResult(c, response, func(io.Writer) {
 		if !r.DryRun {
 			fmt.Fprintf(w, "Recovered: incarnation %d. Start %s; then join the others, each with raft/ moved out of its data directory and audit/ left there: 'spikectl cluster join ID HOST:PORT'\n", incarnation, here.ID)
 		}
@@ -271,7 +271,7 @@ func querySurvivors(c *cli.Context, known map[string]cluster.DataDirReport) erro
 		status, err := cl.StatusOf(ctx, i)
 		cancel()
 		if err != nil {
-			continue // the caller reports peers without an answer
+			continue // the caller reports peers without a response
 		}
 		if status.Leader != "" && !c.Bool("force") {
 			return fmt.Errorf("%w: %s follows the leader %s", errHasQuorum, status.RespondingPeer, status.Leader)

@@ -179,10 +179,8 @@ func awaitReencryption(ctx context.Context, cl *client.Client, all bool, say fun
 			said = now
 			say("%s", now)
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 500*time.Millisecond) {
 			return keys, ctx.Err()
-		case <-time.After(500 * time.Millisecond): // then ask again
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -18,11 +19,11 @@ func replaceCommand() *cli.Command {
 	return &cli.Command{Name: "replace", Usage: "replace a running or failed peer with a new one", ArgsUsage: "OLD NEW ADDRESS",
 		Flags: []cli.Flag{yesFlag(), &cli.BoolFlag{Name: "learner", Usage: "keep the new peer a learner, even if the old one is a voter"},
 			&cli.BoolFlag{Name: "voter", Usage: "make the new peer a voter, even if the old one is a learner"}},
-		Description: "NEW joins as a learner, gets a vote when it has caught up, if OLD has one, then OLD is removed; an OLD\n" +
-			"that does not answer loses its vote first, so that NEW never counts beside it. ADDRESS is the host:port of NEW's peer\n" +
-			"link; start NEW with --join, before this or after. It takes as long as NEW takes to catch up (--timeout,\n" +
-			"10m). If interrupted, run it again with the same arguments; if OLD was already demoted, add\n" +
-			"--voter.",
+		Description: `NEW joins as a learner. Once it has caught up, it becomes a voter if OLD is one, and OLD is removed.
+An unreachable OLD is demoted first, so that it does not count toward the quorum. ADDRESS is the
+host:port at which other peers reach NEW. Start NEW with --join, before or after this command.
+The command waits until NEW has caught up (--timeout, 10m by default). If it is interrupted, run it
+again with the same arguments; if OLD was already demoted, add --voter.`,
 		Action: withConnection(connectWithTimeout, replaceMember)}
 }
 
@@ -95,10 +96,8 @@ func replaceMember(c *cli.Context, dial dialer) error {
 		if !isTransient(err) {
 			return withRoleHint(hintedError{err, "the completed steps are kept; after fixing the cause, " + again}, "superuser")
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 300*time.Millisecond) {
 			return late
-		case <-time.After(300 * time.Millisecond): // then read the members again
 		}
 	}
 	return printResult(c, map[string]any{"removed": r.oldID, "member": r.newID, "voter": r.wantVoter, "done": true}, func(io.Writer) {

@@ -28,17 +28,17 @@ func whoamiCommand() *cli.Command {
 		id := source.ID()
 		domain := []string{id.TrustDomain().Name()}
 		caller := secret.TrustDomains{Nexus: domain, Keeper: domain, Pilot: domain, Bootstrap: domain, Lite: domain}.ParseCaller(domain[0], id.Path())
-		answer := struct {
+		response := struct {
 			ID      string    `json:"spiffeId"`
 			Role    string    `json:"role,omitempty"`
 			Expires time.Time `json:"expires"`
 		}{id.String(), string(caller.Role), source.Expiry()}
-		return printResult(c, answer, func(w io.Writer) {
+		return printResult(c, response, func(w io.Writer) {
 			role := "none: access is determined by policies"
-			if answer.Role != "" {
-				role = answer.Role
+			if response.Role != "" {
+				role = response.Role
 			}
-			fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n", answer.ID, role, formatTime(answer.Expires))
+			fmt.Fprintf(w, "identity:  %s\nrole:      %s\nuntil:     %s, then renewed\n", response.ID, role, formatTime(response.Expires))
 		})
 	}}
 }
@@ -61,14 +61,14 @@ func canI(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.Rights(ctx, c.String("as"), path)
+	response, err := cl.Rights(ctx, c.String("as"), path)
 	if err != nil {
 		return err
 	}
-	at := slices.IndexFunc(answer.Rights, func(r types.Right) bool { return r.Permission == verb })
+	at := slices.IndexFunc(response.Rights, func(r types.Right) bool { return r.Permission == verb })
 	allowed, by := at >= 0, ""
 	if allowed {
-		by = answer.Rights[at].GrantedBy
+		by = response.Rights[at].GrantedBy
 	}
 	err = printResult(c, struct {
 		Allowed bool   `json:"allowed"`

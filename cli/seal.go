@@ -11,6 +11,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 func sealCommand() *cli.Command {
@@ -51,7 +52,7 @@ type sealResult struct {
 	Sealed bool     `json:"sealed"` // requested state
 	Peer   string   `json:"peer,omitempty"`
 	Done   []string `json:"done"`   // peers in the requested state
-	Others []string `json:"others"` // peers in another state, or without an answer
+	Others []string `json:"others"` // peers in another state, or without a response
 }
 
 func sealAction(on bool) func(*cli.Context, dialer) error {
@@ -115,10 +116,8 @@ func awaitSealState(ctx context.Context, cl *client.Client, on bool, peer string
 				return result
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 200*time.Millisecond) {
 			return result
-		case <-time.After(200 * time.Millisecond):
 		}
 	}
 }

@@ -96,23 +96,23 @@ func putSecret(c *cli.Context, dial dialer) error {
 			return err
 		}
 	}
-	answer, err := cl.PutValues(ctx, c.Args().First(), values, expect)
+	response, err := cl.PutValues(ctx, c.Args().First(), values, expect)
 	if err != nil {
 		return err
 	}
-	return printWriteResult(c, answer)
+	return printWriteResult(c, response)
 }
 
-func printWriteResult(c *cli.Context, answer types.ChangeResponse) error {
-	return printResult(c, answer, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "written: %s, version %d\n", c.Args().First(), answer.Version)
+func printWriteResult(c *cli.Context, response types.ChangeResponse) error {
+	return printResult(c, response, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "written: %s, version %d\n", c.Args().First(), response.Version)
 	})
 }
 
 // confirmDroppedKeys asks the user if the new version would lack keys of the current one. After a yes,
 // that version must still be the current one. A user who may not read the secret is not asked.
 func confirmDroppedKeys(ctx context.Context, c *cli.Context, cl *client.Client, values secret.Values, expect *secret.Version) (*secret.Version, error) {
-	now, answer, err := cl.Get(ctx, c.Args().First(), 0)
+	now, response, err := cl.Get(ctx, c.Args().First(), 0)
 	if code := secret.CodeOf(err); code == secret.CodeNotFound || code == secret.CodeDenied {
 		return expect, nil
 	}
@@ -130,7 +130,7 @@ func confirmDroppedKeys(ctx context.Context, c *cli.Context, cl *client.Client, 
 	}
 	sort.Strings(dropped)
 	if expect == nil {
-		expect = &answer.Version
+		expect = &response.Version
 	}
 	return expect, confirmAction(c, fmt.Sprintf("Drop %s from %s? 'spikectl secret patch PATH KEY=VALUE' keeps the other keys", strings.Join(dropped, ", "), c.Args().First()))
 }
@@ -155,14 +155,14 @@ func patchSecret(c *cli.Context, dial dialer) error {
 			return err
 		}
 		maps.Copy(values, changes)
-		answer, err := cl.PutValues(ctx, c.Args().First(), values, &read.Version)
+		response, err := cl.PutValues(ctx, c.Args().First(), values, &read.Version)
 		if secret.CodeOf(err) == secret.CodeConflict && ctx.Err() == nil { // another writer was faster: keep its keys
 			continue
 		}
 		if err != nil {
 			return err
 		}
-		return printWriteResult(c, answer)
+		return printWriteResult(c, response)
 	}
 }
 
@@ -241,7 +241,7 @@ func getSecret(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	values, answer, err := cl.GetValues(ctx, c.Args().First(), secret.Version(c.Uint64("version")))
+	values, response, err := cl.GetValues(ctx, c.Args().First(), secret.Version(c.Uint64("version")))
 	if err != nil {
 		return err
 	}
@@ -254,14 +254,14 @@ func getSecret(c *cli.Context, dial dialer) error {
 	if c.NArg() == 2 {
 		value, ok := values[c.Args().Get(1)]
 		if !ok {
-			return secret.Errorf(secret.CodeNotFound, "version %d of the secret has no key %q", answer.Version, c.Args().Get(1))
+			return secret.Errorf(secret.CodeNotFound, "version %d of the secret has no key %q", response.Version, c.Args().Get(1))
 		}
 		if c.String("format") == "table" {
 			return printValue(c.App.Writer, value)
 		}
 		return printResult(c, value.JSON(), nil)
 	}
-	return printResult(c, answer, func(w io.Writer) {
+	return printResult(c, response, func(w io.Writer) {
 		keys := make([]string, 0, len(values))
 		for key := range values {
 			keys = append(keys, key)
@@ -344,28 +344,28 @@ func showSecretMetadata(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.Metadata(ctx, c.Args().First())
+	response, err := cl.Metadata(ctx, c.Args().First())
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(w io.Writer) {
+	return printResult(c, response, func(w io.Writer) {
 		fmt.Fprintf(w, "newest version:  %d\nkept versions:   %d\ncreated:         %s\nupdated:         %s\n",
-			answer.CurrentVersion, answer.MaxVersions, formatTime(answer.Created), formatTime(answer.Updated))
-		if answer.CASRequired {
+			response.CurrentVersion, response.MaxVersions, formatTime(response.Created), formatTime(response.Updated))
+		if response.CASRequired {
 			fmt.Fprintln(w, "cas required:    yes")
 		}
-		if after := time.Duration(answer.DeleteAfterSeconds) * time.Second; after > 0 {
+		if after := time.Duration(response.DeleteAfterSeconds) * time.Second; after > 0 {
 			fmt.Fprintf(w, "delete after:    %s\n", after)
 		}
-		for _, key := range slices.Sorted(maps.Keys(answer.Custom)) {
-			fmt.Fprintf(w, "%s = %s\n", key, answer.Custom[key])
+		for _, key := range slices.Sorted(maps.Keys(response.Custom)) {
+			fmt.Fprintf(w, "%s = %s\n", key, response.Custom[key])
 		}
-		if len(answer.Versions) == 0 {
+		if len(response.Versions) == 0 {
 			return
 		}
 		fmt.Fprintln(w)
 		rows := [][]string{{"VERSION", "CREATED", "STATE"}}
-		for _, v := range answer.Versions {
+		for _, v := range response.Versions {
 			state := "live"
 			if v.Destroyed {
 				state = "destroyed"
@@ -417,11 +417,11 @@ func setMetadata(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.PutMetadata(ctx, q)
+	response, err := cl.PutMetadata(ctx, q)
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "metadata changed: %s\n", q.Path) })
+	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "metadata changed: %s\n", q.Path) })
 }
 
 func changeVersionsAction(done string, change func(*client.Client, context.Context, string, ...secret.Version) (types.ChangeResponse, error)) clientAction {
@@ -437,19 +437,19 @@ func changeVersionsAction(done string, change func(*client.Client, context.Conte
 		if err != nil {
 			return err
 		}
-		answer, err := change(cl, ctx, c.Args().First(), versions...)
+		response, err := change(cl, ctx, c.Args().First(), versions...)
 		if secret.CodeOf(err) == secret.CodeNotFound && done == "undeleted" {
 			return hintedError{err, "'spikectl secret metadata PATH' shows which versions are deleted; name them with --versions"}
 		}
 		if err != nil {
 			return err
 		}
-		return printResult(c, answer, func(io.Writer) {
-			if len(answer.Versions) == 0 {
+		return printResult(c, response, func(io.Writer) {
+			if len(response.Versions) == 0 {
 				fmt.Fprintf(c.App.ErrWriter, "nothing to do: none of these versions of %s could be %s\n", c.Args().First(), done)
 				return
 			}
-			fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n", done, c.Args().First(), joinVersions(answer.Versions))
+			fmt.Fprintf(c.App.ErrWriter, "%s: %s, version %s\n", done, c.Args().First(), joinVersions(response.Versions))
 		})
 	}
 }
@@ -481,11 +481,11 @@ func purgeSecret(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.Purge(ctx, c.Args().First())
+	response, err := cl.Purge(ctx, c.Args().First())
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "purged: %s\n", c.Args().First()) })
+	return printResult(c, response, func(io.Writer) { fmt.Fprintf(c.App.ErrWriter, "purged: %s\n", c.Args().First()) })
 }
 
 func parseVersions(list string) ([]secret.Version, error) {

@@ -58,8 +58,8 @@ func snapshotCommand() *cli.Command {
 		{Name: "probe", Usage: "test which S3 features the archive's bucket supports, and what the credentials allow", Flags: archive[:1], Action: probeArchive,
 			Description: "It creates a few small objects below probe/, and deletes them if it may."},
 		{Name: "prune", Usage: "delete archive objects outside the retention policy, after verifying those that are kept", Flags: retention, Action: pruneArchive,
-			Description: "The newest snapshot, and the log after it, are verified first, all of it; nothing is deleted if that fails. What stays still leads to every\n" +
-				"index from its oldest snapshot on. Objects that the store's own retention keeps are counted, and stay."},
+			Description: "The newest snapshot and the log after it are verified first; nothing is deleted if that fails. Every index from the\n" +
+				"oldest remaining snapshot on can still be restored. Objects under the bucket's own retention are counted and kept."},
 		{Name: "restore", Usage: "restore an archive into the first peer of a new cluster, or roll back a running cluster (--live)", Flags: restore, Action: restoreAction,
 			Description: restoreDescription},
 	}...)}

@@ -24,17 +24,20 @@ func liveRestoreFlags() []cli.Flag {
 	}
 }
 
-const restoreDescription = "Without --live: makes the data directory of the first peer of a new cluster, and needs no cluster. The archive is verified first, all of it.\n" +
-	"The cluster keeps its id and gets a higher incarnation, so that nothing of the one before is taken for its own. Start the peer with\n" +
-	"--peers naming it alone; open it with the same shares ('operator restore'); then let others join ('cluster join', 'cluster promote').\n" +
-	"New Keepers: 'spikectl key rekey'. It needs --archive, --data-dir, --id, --peer-address and shares.\n" +
-	"With --rehearsal, the new cluster and all peers that join it never write to an archive.\n" +
-	"\n" +
-	"With --live: puts secrets and policies as they were (--at, --incarnation) in the place of the present ones of a running cluster. The first\n" +
-	"call changes nothing: it verifies the archive, shows what would vanish, appear and change, and prints a code. The second, with\n" +
-	"--confirm CODE, does it, for all peers at once or not at all. An interrupted one is run again with the same code: what was done is not done twice.\n" +
-	"With --path or --prefix, in both calls, only those secrets get their archived values, as new versions. That code is refused\n" +
-	"once one of them has changed, so it works once. After an interruption, make a new plan: it has the rest."
+const restoreDescription = `Without --live, it verifies the whole archive and creates the data directory of the first peer of a
+new cluster. It requires --archive, --data-dir, --id, --peer-address and shares, but no running cluster.
+The cluster keeps its ID and gets a higher incarnation number. Afterwards:
+  1. Start the peer with only itself in --peers.
+  2. Unseal it with the same shares ('operator restore').
+  3. Add the other peers ('cluster join', 'cluster promote'). For new Keepers, run 'spikectl key rekey'.
+With --rehearsal, the new cluster and all peers that join it never write to an archive.
+
+With --live, it rolls the secrets and policies of a running cluster back to an earlier state (--at,
+--incarnation). The first call changes nothing: it verifies the archive, shows the changes, and prints a
+code. A second call with --confirm CODE applies them atomically on all peers. If that call is interrupted,
+repeat it with the same code; the restore is applied only once.
+With --path or --prefix in both calls, only those secrets get their archived values, as new versions. That
+code is refused once one of them has changed. After an interruption, make a new plan for the remaining ones.`
 
 // parseAtFlag reads --at: an index or a time.
 func parseAtFlag(c *cli.Context) (index uint64, when time.Time, err error) {

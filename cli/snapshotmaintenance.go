@@ -189,11 +189,11 @@ func scheduleSnapshots(c *cli.Context, dial dialer) error {
 			return withRoleHint(err, "superuser")
 		}
 	}
-	answer, err := cl.Snapshots(ctx)
+	response, err := cl.Snapshots(ctx)
 	if err != nil {
 		return withRoleHint(err, "operator")
 	}
-	return printResult(c, answer, func(w io.Writer) { printSchedule(w, answer) })
+	return printResult(c, response, func(w io.Writer) { printSchedule(w, response) })
 }
 
 func scheduleFromFlags(c *cli.Context) (q types.SettingsRequest, err error) {

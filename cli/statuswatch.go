@@ -13,6 +13,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // watchStatus prints the status repeatedly until it is interrupted. Errors are printed and do
@@ -49,10 +50,8 @@ func watchStatus(c *cli.Context, dial dialer) error {
 		if err != nil {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, interval) {
 			return nil
-		case <-time.After(interval):
 		}
 	}
 }

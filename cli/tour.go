@@ -87,8 +87,8 @@ func (t *tour) run(ctx context.Context, begin time.Time, wait time.Duration) err
 
 // purgePreviousSecret purges the secret of an earlier tour in the same directory.
 func (t *tour) purgePreviousSecret(ctx context.Context) error {
-	answer, err := t.operator.List(ctx, types.ListRequest{Prefix: tourPath})
-	if err != nil || len(answer.Keys) == 0 {
+	response, err := t.operator.List(ctx, types.ListRequest{Prefix: tourPath})
+	if err != nil || len(response.Keys) == 0 {
 		return err
 	}
 	_, err = t.operator.Purge(ctx, tourPath)
@@ -226,13 +226,13 @@ func (t *tour) awaitLeader(ctx context.Context) (leader int, err error) {
 // write writes the next version, through peer i only.
 func (t *tour) write(ctx context.Context, i int) error {
 	value := rand.Text()
-	answer, err := t.peers[i].Put(ctx, tourPath, map[string]string{tourKey: value}, nil)
+	response, err := t.peers[i].Put(ctx, tourPath, map[string]string{tourKey: value}, nil)
 	if err != nil {
 		return fmt.Errorf("a write through %s: %w", peerName(i), err)
 	}
 	t.writtenValues = append(t.writtenValues, value)
-	if int(answer.Version) != len(t.writtenValues) {
-		return fmt.Errorf("a write through %s became version %d and should be %d", peerName(i), answer.Version, len(t.writtenValues))
+	if int(response.Version) != len(t.writtenValues) {
+		return fmt.Errorf("a write through %s became version %d and should be %d", peerName(i), response.Version, len(t.writtenValues))
 	}
 	return nil
 }

@@ -54,12 +54,12 @@ func transact(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
-	answer, err := cl.Transact(ctx, request.Operations...)
+	response, err := cl.Transact(ctx, request.Operations...)
 	if err != nil {
 		return err
 	}
-	return printResult(c, answer, func(io.Writer) {
-		for _, o := range answer.Operations {
+	return printResult(c, response, func(io.Writer) {
+		for _, o := range response.Operations {
 			switch {
 			case o.Op == "put":
 				fmt.Fprintf(c.App.ErrWriter, "written: %s, version %d\n", o.Path, o.Version)

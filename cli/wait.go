@@ -9,6 +9,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -44,10 +45,8 @@ func retryUntilDone(ctx context.Context, c *cli.Context, attempt func(context.Co
 		if done || err != nil && !isTransient(err) || time.Now().Add(waitRetryInterval).After(until) {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, waitRetryInterval) {
 			return err
-		case <-time.After(waitRetryInterval):
 		}
 	}
 }

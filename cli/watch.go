@@ -15,13 +15,13 @@ import (
 
 func watchCommand() *cli.Command {
 	return &cli.Command{Name: "watch", Usage: "print changes of secrets as they happen, without their values", ArgsUsage: "[PATH|PREFIX/]",
-		Description: `PATH watches one secret, PREFIX/ all below it, nothing all there are. It runs until it
-is interrupted, over peers that come and go. With --format json each change is one
-line; "index" is what --after takes to go on after it. Changes with one index
-took effect at once: go on after the last of them.
+		Description: `PATH watches one secret, and PREFIX/ all secrets below it. The default is all secrets.
+The command runs until it is interrupted, and reconnects when a peer fails. With
+--format json each change is one line; pass its "index" to --after to resume. Changes
+with the same index are atomic: resume only after the last of them.
 
-The peers keep the newest changes only, since they got their keys. When those after
---after are not kept any more, the exit status is 3: read anew what you need, then
+A peer keeps only recent changes, and none from before it was unsealed. If the changes
+after --after are no longer kept, the exit status is 3: read the secrets again, then
 watch from the index of that response.`,
 		Flags:  []cli.Flag{&cli.Uint64Flag{Name: "after", DefaultText: "from now on", Usage: "show only changes after this `INDEX`, taken from an earlier response; 0: from the beginning"}},
 		Action: withConnection(connectWithoutTimeout, watchSecrets)}

@@ -22,11 +22,11 @@ func TestWatch(t *testing.T) {
 	common := []string{"--address", strings.Join(c.Addresses(), ","), "--socket", c.WorkloadSocket(nodetest.RolePath("superuser")), "--trust-root", nodetest.TrustDomain}
 	put := func(path string) types.ChangeResponse {
 		t.Helper()
-		answer, err := su.Put(context.Background(), path, map[string]string{"k": "canary"}, nil)
+		response, err := su.Put(context.Background(), path, map[string]string{"k": "canary"}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return answer
+		return response
 	}
 	run := func(ctx context.Context, out io.Writer, args ...string) (int, string) {
 		var errOut strings.Builder
@@ -43,7 +43,7 @@ func TestWatch(t *testing.T) {
 		"yaml": func(types.ChangeResponse) []string { return []string{"---"} },
 	} {
 		from := put("other")
-		answer := put("w/a")
+		response := put("w/a")
 		ctx, interrupt := context.WithCancel(context.Background())
 		r, w := io.Pipe()
 		done := make(chan int, 1)
@@ -57,7 +57,7 @@ func TestWatch(t *testing.T) {
 		}()
 		lines := bufio.NewReader(r)
 		line, err := lines.ReadString('\n')
-		for _, part := range want(answer) {
+		for _, part := range want(response) {
 			if err != nil || !strings.Contains(line, part) || strings.Contains(line, "canary") {
 				t.Errorf("%s: %q, %v, want %q", format, line, err, part)
 			}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -325,12 +326,10 @@ func (b *benchCluster) measureElections(ctx context.Context, r *results, o *opti
 }
 
 func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
+	if !wait.Sleep(ctx, d) {
 		return ctx.Err()
-	case <-time.After(d):
-		return nil
 	}
+	return nil
 }
 
 // measureFailover kills the leader 30 times, and measures the time until the others acknowledge a write.

@@ -141,7 +141,7 @@ func (s *server) runLoad(ctx context.Context, clients int, length time.Duration,
 }
 
 // runLoadAcross divides the clients among the servers. They send the requests that of returns, until it
-// returns nil. spread counts the requests that fail, and retries none.
+// returns nil. It counts the requests that fail, and retries none.
 func runLoadAcross(ctx context.Context, servers []*server, clients int, of func(n int) []byte) (failed int64, err error) {
 	var next, failures atomic.Int64
 	var wait sync.WaitGroup

@@ -12,17 +12,19 @@ import (
 
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/testutil/interop"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
 // A client that knows only the address of a balancer goes on when a peer dies. HAProxy runs with the
 // configuration that users get.
-func TestBalancer(t *testing.T) {
+func TestInteropBalancer(t *testing.T) {
 	t.Parallel()
-	haproxy, err := exec.LookPath("haproxy")
-	if err != nil {
-		t.Skip("SKIPPED: the configuration of the load balancer is tested only where haproxy is installed")
+	haproxy := "/usr/sbin/haproxy" // on Debian, only root has this directory in PATH
+	if _, err := os.Stat(haproxy); err != nil {
+		haproxy = "haproxy"
 	}
+	interop.Require(t, haproxy)
 	c := newFaultCluster(t, harness.Options{Voters: 3})
 	config, err := os.ReadFile("../../deploy/haproxy/haproxy.cfg")
 	c.must(err)

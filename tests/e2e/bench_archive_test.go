@@ -17,6 +17,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -181,10 +182,7 @@ func (c *faultCluster) steadyWrites() *steadyWriter {
 				w.mu.Lock()
 				w.max = max(w.max, time.Since(begin))
 				w.mu.Unlock()
-				select {
-				case <-run.Done():
-				case <-time.After(20 * time.Millisecond):
-				}
+				wait.Sleep(run, 20*time.Millisecond)
 			}
 		})
 	}

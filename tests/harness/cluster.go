@@ -96,7 +96,7 @@ type Cluster struct {
 	readdressCount int        // number of times that all of them have changed
 }
 
-// Start starts all processes, initialises the cluster, and waits until all peers serve. ctx bounds
+// Start starts all processes, initializes the cluster, and waits until all peers serve. ctx bounds
 // the whole start. The caller must close the cluster, even after an error.
 func Start(ctx context.Context, o Options) (*Cluster, error) {
 	if o.Keepers == 0 {
@@ -305,7 +305,7 @@ func (c *Cluster) ReachedFailpoint(p *process.Child) bool {
 	return errors.Is(err, os.ErrNotExist)
 }
 
-// bringUp forms and initialises the cluster, and adds the learners.
+// bringUp forms and initializes the cluster, and adds the learners.
 func (c *Cluster) bringUp(ctx context.Context) error {
 	boot, done, err := c.Client(ctx, "/spike/bootstrap")
 	if err != nil {

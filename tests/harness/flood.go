@@ -17,13 +17,14 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // Flood holds connections at all ports of a cluster, like clients that have no rights. When a port
 // ends a connection, the flood opens another one.
 type Flood struct {
 	cancel context.CancelFunc
-	wait   sync.WaitGroup
+	wg     sync.WaitGroup
 	groups []*floodGroup
 }
 
@@ -111,13 +112,11 @@ func (f *Flood) hold(ctx context.Context, address string, kinds ...floodConnKind
 		s := &floodGroup{floodConnKind: h, address: strings.TrimPrefix(address, "https://")}
 		f.groups = append(f.groups, s)
 		for range s.count {
-			f.wait.Go(func() {
+			f.wg.Go(func() {
 				// The attack is not about processor time, so the flood rises slowly. Connections that begin at
 				// different times do not end together either.
 				for within := floodRampUp; ctx.Err() == nil; within = time.Second {
-					select {
-					case <-ctx.Done():
-					case <-time.After(rand.N(within)):
+					if wait.Sleep(ctx, rand.N(within)) {
 						_ = s.holdOneConn(ctx)
 					}
 				}
@@ -176,5 +175,5 @@ func (f *Flood) CheckStarted() (missing error) {
 // Stop ends the flood.
 func (f *Flood) Stop() {
 	f.cancel()
-	f.wait.Wait()
+	f.wg.Wait()
 }

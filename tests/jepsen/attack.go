@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 	"github.com/spike-ha/spike-ha/tests/jepsen/nemesis"
@@ -28,7 +29,7 @@ func (r *run) attack(ctx context.Context) {
 	nem, begin := r.nemesis, r.recorder.Now()
 	defer func() { r.attackDuration = r.recorder.Now() - begin }()
 	for failed := 0; r.needsFault(r.recorder.Now()-begin) && ctx.Err() == nil; {
-		r.pause(ctx, time.Second+time.Duration(r.target.Random.IntN(1000))*time.Millisecond)
+		wait.Sleep(ctx, time.Second+time.Duration(r.target.Random.IntN(1000))*time.Millisecond)
 		limit, cancel := context.WithTimeout(ctx, startTimeout)
 		f := report.Fault{Nemesis: nem.Name, Begin: r.recorder.Now()}
 		harm, err := nem.Inject(limit, r.target)
@@ -57,7 +58,7 @@ func (r *run) attack(ctx context.Context) {
 		if hold == 0 {
 			hold = 3*time.Second + time.Duration(r.target.Random.IntN(2000))*time.Millisecond
 		}
-		r.pause(ctx, hold)
+		wait.Sleep(ctx, hold)
 		r.awaitHealthyPeers(ctx, f.Done, harm.Running)
 		f.End = r.recorder.Now()
 		r.checkFaultEffect(&f, harm)
@@ -119,7 +120,7 @@ func (r *run) awaitHealthyPeers(ctx context.Context, done time.Duration, running
 }
 
 // checkFaultEffect checks the effect of a fault. The silenced peers must not have answered any request that was
-// made after settle. The peers that must continue must have answered.
+// made after inFlightGrace. The peers that must continue must have answered.
 func (r *run) checkFaultEffect(f *report.Fault, harm nemesis.Fault) {
 	from := f.Done + inFlightGrace
 	if f.End <= from {

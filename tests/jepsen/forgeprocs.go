@@ -14,6 +14,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/harness/faultfs"
@@ -267,12 +268,10 @@ func (f *forgeCluster) provokeLeaderOverlap(ctx context.Context, s forged.Scenar
 	slices.SortStableFunc(steps, func(a, b step) int { return cmp.Compare(a.at, b.at) })
 	healed := time.Now()
 	for _, step := range steps {
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, time.Until(healed.Add(step.at))) {
 			return ctx.Err()
-		case <-time.After(time.Until(healed.Add(step.at))):
-			step.do()
 		}
+		step.do()
 	}
 	if s == forged.Frozen { // the next leader overwrites forged entries with its own
 		return f.compareFrozenLogs()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 	"github.com/spike-ha/spike-ha/tests/jepsen/report"
@@ -39,7 +40,7 @@ func (r *run) clients(c *harness.Cluster) workload.ClientFactory {
 type runningLoad struct {
 	workloads  []workload.Workload
 	stop       context.CancelFunc
-	wait       sync.WaitGroup
+	wg         sync.WaitGroup
 	finalReads []func(context.Context)
 }
 
@@ -47,7 +48,7 @@ func (r *run) startLoad(ctx context.Context) (*runningLoad, error) {
 	l := &runningLoad{}
 	running, stop := context.WithCancel(ctx)
 	l.stop = stop
-	l.wait.Go(func() { r.runArchiveLagSampler(running) })
+	l.wg.Go(func() { r.runArchiveLagSampler(running) })
 	clients := r.clients(r.target.Cluster)
 	id := 0
 	names := r.spec.Workloads
@@ -80,14 +81,11 @@ func (r *run) startLoad(ctx context.Context) (*runningLoad, error) {
 				if err != nil {
 					return nil, err
 				}
-				l.wait.Go(func() {
+				l.wg.Go(func() {
 					<-ready
 					for running.Err() == nil {
 						step(ctx) // an operation in flight at the end is still finished
-						select {
-						case <-running.Done():
-						case <-time.After(r.spec.OpInterval):
-						}
+						wait.Sleep(running, r.spec.OpInterval)
 					}
 				})
 				l.finalReads = append(l.finalReads, func(ctx context.Context) {
@@ -101,10 +99,10 @@ func (r *run) startLoad(ctx context.Context) (*runningLoad, error) {
 }
 
 // runArchiveLagSampler records the lag of the archive twice a second. The lag is the age of the oldest change that
-// is not archived, which would be lost with the cluster. lag ends when no peer archives.
+// is not archived, which would be lost with the cluster. It ends when no peer archives.
 func (r *run) runArchiveLagSampler(ctx context.Context) {
 	archives := func(p types.PeerStatus) bool { return p.Archive != nil }
-	for first := true; ctx.Err() == nil; r.pause(ctx, 500*time.Millisecond) {
+	for first := true; ctx.Err() == nil; wait.Sleep(ctx, 500*time.Millisecond) {
 		limit, cancel := context.WithTimeout(ctx, 2*time.Second)
 		s, err := r.target.Operator.Status(limit)
 		cancel()

@@ -126,13 +126,13 @@ func attackAll() int {
 	return s.exitCode()
 }
 
-// suite runs cells in order, and several of them in parallel.
+// suite runs runs in order, and several of them in parallel.
 type suite struct {
-	commonSpec    RunSpec // settings that all cells share
+	commonSpec    RunSpec // settings that all runs share
 	seed          uint64
 	binaries, out string
 	resume        bool
-	parallelism   int // number of cells that run in parallel
+	parallelism   int // number of runs that run in parallel
 
 	mu     sync.Mutex // guards the fields below
 	runs   []*report.Run
@@ -251,7 +251,7 @@ func (s *suite) soak(ctx context.Context, long time.Duration) {
 	fmt.Printf("\nattacked for %s\n", done.Round(time.Second))
 }
 
-// run runs a cell, or returns the report of an earlier run. It returns nil when the cell could not
+// run runs a run, or returns the report of an earlier run. It returns nil when the run could not
 // be run.
 func (s *suite) run(ctx context.Context, name string, seed uint64) *report.Run {
 	cell := s.commonSpec

@@ -20,7 +20,7 @@ type defect struct {
 	name             string // name of the patch
 	nemesis          string
 	violationPattern *regexp.Regexp // text that the violation must contain
-	opTimeout        time.Duration  // limit for one operation in the cell
+	opTimeout        time.Duration  // limit for one operation in the run
 }
 
 // orderViolationPattern matches violations by answers that contradict each other.

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// startTimeout limits the start of a cluster. recover limits the time from the end of a fault until
+	// startTimeout limits the start of a cluster. recoveryTimeout limits the time from the end of a fault until
 	// every peer answers.
 	startTimeout    = 90 * time.Second
 	recoveryTimeout = 45 * time.Second
@@ -26,7 +26,7 @@ const (
 	// Answers in flight have arrived by then.
 	inFlightGrace = 2 * time.Second
 	// progressTimeout is the time from the beginning of a fault until the other peers must have answered a
-	// request that was made after settle.
+	// request that was made after inFlightGrace.
 	progressTimeout = 10 * time.Second
 	// minOpsPerSecond is how many operations a peer must answer for each second of the attack. Otherwise the
 	// run means nothing. Time in which the peer could not answer does not count.
@@ -62,7 +62,7 @@ type run struct {
 	lags    []report.Lag // lags of the archive
 }
 
-// execute runs a cell. An error means that the harness failed. The report has all findings.
+// execute runs a run. An error means that the harness failed. The report has all findings.
 func execute(ctx context.Context, cell RunSpec, binaries, out string) (*report.Run, error) {
 	nem, err := nemesis.Find(cell.Nemesis, cell.RandomPair)
 	if err != nil {
@@ -156,11 +156,4 @@ func moveDir(from, to string) error {
 		return err
 	}
 	return os.RemoveAll(from)
-}
-
-func (r *run) pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/audit"
 	"github.com/spike-ha/spike-ha/internal/daemon/version"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/check"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -26,7 +27,7 @@ import (
 func (r *run) extendLoadUntilEnough(ctx context.Context, l *runningLoad) {
 	end := r.recorder.Now() + maxExtraLoad
 	for len(r.violations) == 0 && ctx.Err() == nil && r.recorder.Now() < end && !r.hasEnoughOps(l) {
-		r.pause(ctx, time.Second)
+		wait.Sleep(ctx, time.Second)
 	}
 }
 
@@ -99,7 +100,7 @@ func (r *run) checkAuditLogs(ctx context.Context) {
 // if that is unknown, and an error if the peers do not come to the same state.
 func (r *run) finish(ctx context.Context, l *runningLoad) (applied uint64, err error) {
 	l.stop()
-	l.wait.Wait()
+	l.wg.Wait()
 	var wait sync.WaitGroup
 	last, end := context.WithTimeout(ctx, recoveryTimeout)
 	defer end()

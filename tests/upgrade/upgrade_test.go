@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/testutil/interop"
 	// The import makes a cached test result invalid when the programs change.
 	_ "github.com/spike-ha/spike-ha/cli"
 	"github.com/spike-ha/spike-ha/fsm"
@@ -39,9 +40,9 @@ func build(t *testing.T) (before, now string) {
 	if commit == "" {
 		t.Skip("the formats have begun anew in this commit: there is no version before it that they fit")
 	}
+	interop.Require(t, "git")
 	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
-		fmt.Fprintf(os.Stderr, "\n*** THE UPGRADE FROM %s IS NOT TESTED: this clone does not have that commit. Clone with the whole history. ***\n\n", commit)
-		t.Skip("the history is not here")
+		t.Fatalf("this test builds commit %s, which this clone lacks; run git fetch --unshallow", commit)
 	}
 	before, now = filepath.Join(t.TempDir(), "before"), filepath.Join(t.TempDir(), "now")
 	shell := func(dir, command string, args ...string) {
@@ -126,7 +127,7 @@ func (u *upgradeCluster) lead(round string) {
 // A cluster of the previous version is upgraded peer by peer under load. No request fails, and
 // peers of each version can lead the others. The format level rises only after the last peer was
 // upgraded. Before that, a peer of the previous version can start again.
-func TestSlowUpgrade(t *testing.T) {
+func TestInteropUpgrade(t *testing.T) {
 	t.Parallel()
 	before, now := build(t)
 	dir, err := os.MkdirTemp("", "spike") // short, because socket paths have a limit

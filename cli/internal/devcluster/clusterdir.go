@@ -26,7 +26,7 @@ type clusterDir struct {
 	portClaims []net.Listener // ports that mark the range of this cluster
 }
 
-// openClusterDir locks the directory for this process, and determines the cluster's shape.
+// openClusterDir locks the directory for this process, and determines the cluster's layout.
 func openClusterDir(o Options) (_ *clusterDir, err error) {
 	dir, err := filepath.Abs(o.Dir)
 	if err != nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
 )
 
-// The control socket takes one JSON request per connection and returns one JSON answer. Every
+// The control socket takes one JSON request per connection and returns one JSON response. Every
 // program that can open the socket may use all operations. The socket has mode 0600, in a
 // directory of mode 0700.
 
@@ -168,7 +168,7 @@ func (r *ControlClient) ControlProcess(op, name string) (process.Info, error) {
 	return process.Info{}, err
 }
 
-// IdentitySocket returns the address of the socket for the identity at path, and the cluster's shape.
+// IdentitySocket returns the address of the socket for the identity at path, and the cluster's layout.
 func (r *ControlClient) IdentitySocket(path string) (string, Layout, error) {
 	a, err := r.call("socket", path)
 	return a.Socket, a.Layout, err

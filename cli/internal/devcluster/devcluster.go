@@ -61,7 +61,7 @@ type Layout struct {
 	SocketDir string `json:"sockets"`
 	// Identities are the SPIFFE paths that the user added. They are served again after each start.
 	Identities []string `json:"identities,omitempty"`
-	// WithGateway is set if the latest start included the S3URL gateway and its stores.
+	// WithGateway is set if the latest start included the S3 gateway and its stores.
 	WithGateway bool `json:"objects,omitempty"`
 }
 
@@ -83,10 +83,10 @@ func (s Layout) address(i, what int) string {
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(s.BasePort+portStep*(i-1)+what))
 }
 
-// APIURL returns the address of peer i's APIURL. Peers are numbered from 1.
+// APIURL returns the address of peer i's API. Peers are numbered from 1.
 func (s Layout) APIURL(i int) string { return "https://" + s.address(i, portAPI) }
 
-// APIURLs returns the addresses of all peers' APIURLs.
+// APIURLs returns the addresses of all peers' APIs.
 func (s Layout) APIURLs() (list []string) {
 	for i := 1; i <= s.Peers; i++ {
 		list = append(list, s.APIURL(i))

@@ -23,7 +23,7 @@ import (
 const (
 	objectsDir      = "objects"
 	caCertFile      = objectsDir + "/authority.pem"
-	certificateFile = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3URL port
+	certificateFile = objectsDir + "/cert.pem" // shared by the stores and the gateway's S3 port
 	keyFile         = objectsDir + "/key.pem"
 	awsConfigFile   = objectsDir + "/aws-config"
 	registeredFile  = objectsDir + "/registered" // present once the gateway's secrets were created
@@ -35,7 +35,7 @@ const AWSProfile = "spike-dev"
 // AWSConfigFile returns the path of an AWS configuration that gets its credentials from spikectl.
 func (r *ControlClient) AWSConfigFile() string { return filepath.Join(r.dir, awsConfigFile) }
 
-// CACertFile returns the path of the certificate that S3URL clients must trust.
+// CACertFile returns the path of the certificate that S3 clients must trust.
 func (r *ControlClient) CACertFile() string { return filepath.Join(r.dir, caCertFile) }
 
 // prepareGatewayFiles writes the AWS profile, and creates the directories and certificates if needed.

@@ -28,7 +28,7 @@ const (
 	spiffeIDPrefix     = "spiffe://" + localcluster.TrustDomain
 )
 
-// devBackends are the S3URL stores of a cluster with objects. Their places are invented.
+// devBackends are the S3 stores of a cluster with objects. Their locations are invented.
 var devBackends = []struct{ name, provider, region, country string }{
 	{"de-1", "alpha", "frankfurt", "DE"},
 	{"de-2", "beta", "berlin", "DE"},
@@ -37,7 +37,7 @@ var devBackends = []struct{ name, provider, region, country string }{
 	{"us-1", "epsilon", "virginia", "US"},
 }
 
-// S3URL returns the address of the gateway's S3URL port.
+// S3URL returns the address of the gateway's S3 port.
 func (s Layout) S3URL() string { return "https://" + s.address(1, portS3) }
 
 // GatewayAdminURL returns the address of the gateway's control port.

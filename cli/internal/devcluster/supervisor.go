@@ -25,7 +25,7 @@ type Options struct {
 	BasePort int
 	// TemporaryPorts means that BasePort is for this run only. An existing directory keeps its recorded ports.
 	TemporaryPorts bool
-	// WithGateway adds the S3URL gateway and its stores to this run.
+	// WithGateway adds the S3 gateway and its stores to this run.
 	WithGateway bool
 	// BinDir is the directory of the programs nexus and keeper.
 	BinDir string
@@ -44,7 +44,7 @@ type Supervisor struct {
 	// The processes of Options.WithGateway. Open sets them, and BringUp starts them.
 	backends, gateways []*process.Child
 
-	mu            sync.Mutex // guards the fields below, and the files of shape and run
+	mu            sync.Mutex // guards the fields below, and the files with the layout and the process list
 	layout        Layout
 	closing       bool
 	starting      bool          // the cluster is starting, so the end of a process is an error

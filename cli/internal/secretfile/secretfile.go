@@ -1,5 +1,5 @@
 // Package secretfile reads and writes the files in which people keep secrets: manifests of
-// Kubernetes, EncodeJSON, EncodeYAML and properties of Spring, and .env.
+// Kubernetes, JSON, YAML and properties of Spring, and .env.
 //
 // It refuses what the usual readers of a format would read differently, and what a format cannot
 // hold. Its errors name keys, and never a value or a line of a file.
@@ -26,7 +26,7 @@ import (
 )
 
 // Parse reads a file. Its name tells the format: *.properties, *.env, .env, .env.*, *.json, *.yaml
-// and *.yml. Any other name, such as "-", means EncodeYAML, of which EncodeJSON is a part.
+// and *.yml. Any other name, such as "-", means YAML, of which JSON is a part.
 func Parse(name string, content []byte) (secret.Values, error) {
 	base := path.Base(name)
 	switch ext := path.Ext(base); {
@@ -154,7 +154,7 @@ func flattenYAML(values secret.Values, name string, n *yaml.Node) error {
 	return nil
 }
 
-// ambiguousYAMLScalar are the texts that readers of EncodeYAML 1.1, such as Spring, take for something else.
+// ambiguousYAMLScalar are the texts that readers of YAML 1.1, such as Spring, take for something else.
 var ambiguousYAMLScalar = regexp.MustCompile(`^(?i:y|yes|n|no|on|off|[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?)$`)
 
 func parseYAMLScalar(n *yaml.Node) (secret.Value, error) {
@@ -302,7 +302,7 @@ func encodeProperty(key, text string) (line []byte, ok bool) {
 	return line, err == nil && maps.Equal(read.Texts(), map[string]string{key: text})
 }
 
-// EncodeYAML returns the values as a EncodeYAML mapping, which Spring reads, too.
+// EncodeYAML returns the values as a YAML mapping, which Spring reads, too.
 func EncodeYAML(values secret.Values) ([]byte, error) {
 	if err := rejectBinaryValues(values, "a configuration"); err != nil {
 		return nil, err
@@ -311,7 +311,7 @@ func EncodeYAML(values secret.Values) ([]byte, error) {
 	for key, value := range values {
 		members[yamlKey(key)] = &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Style: yaml.DoubleQuotedStyle, Value: value.Text()}
 		if !value.IsText() {
-			var document yaml.Node // JSON is EncodeYAML, and stays as it is
+			var document yaml.Node // JSON is YAML, and stays as it is
 			if err := yaml.Unmarshal(value.JSON(), &document); err != nil {
 				return nil, fmt.Errorf("%q cannot be written as YAML", key)
 			}
@@ -321,7 +321,7 @@ func EncodeYAML(values secret.Values) ([]byte, error) {
 	return marshalYAML(members)
 }
 
-// yamlKey is a key of a EncodeYAML mapping. The library quotes each key that needs it, except "<<".
+// yamlKey is a key of a YAML mapping. The library quotes each key that needs it, except "<<".
 // Without quotes, that key merges two mappings.
 type yamlKey string
 
@@ -333,7 +333,7 @@ func (k yamlKey) MarshalYAML() (any, error) {
 	return string(k), nil
 }
 
-// EncodeJSON returns the values as a EncodeJSON object.
+// EncodeJSON returns the values as a JSON object.
 func EncodeJSON(values secret.Values) ([]byte, error) {
 	if err := rejectBinaryValues(values, "a JSON object"); err != nil {
 		return nil, err

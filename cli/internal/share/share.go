@@ -22,7 +22,7 @@ type Share struct {
 	Shard [32]byte `json:"shard"`
 }
 
-// ExportResponse is the answer to a request for all shares. It maps their numbers to the shares.
+// ExportResponse is the response to a request for all shares. It maps their numbers to the shares.
 type ExportResponse struct {
 	Shards map[int]*[32]byte `json:"shards"`
 }
@@ -46,7 +46,7 @@ func Parse(text string) (s Share, err error) {
 // Write writes one share into a file in dir, with mode 0600. If the file exists, Write replaces
 // it if anew is set, and otherwise returns an error. It wipes the share in memory.
 func Write(dir string, id int, shard *[32]byte, overwrite bool) (name string, err error) {
-	if shard == nil { // the peer's answer had null
+	if shard == nil { // the peer's response had null
 		return "", errMalformedShare
 	}
 	defer clear(shard[:])

@@ -13,7 +13,7 @@ import (
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
 )
 
-// perKeyTimeout limits the search for an order in the history of one key. all limits the search for all
+// perKeyTimeout limits the search for an order in the history of one key. totalTimeout limits the search for all
 // keys. Time and memory of the search grow exponentially with the number of operations of unknown
 // outcome. So only one key is searched at a time.
 const (

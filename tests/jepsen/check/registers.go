@@ -30,7 +30,7 @@ var registerModel = porcupine.Model{
 			return op.Outcome == history.Unknown && op.Version == 0, s
 		}
 		next := register{s.version + 1, op.In}
-		// 0: the version is not known, see settled.
+		// 0: the version is not known, see resolveUnknownOutcomes.
 		return op.Version == next.version || op.Version == 0, next
 	},
 }

@@ -80,7 +80,7 @@ func (c *Counts) Of(s Scenario, h HeartbeatHandler) *Count {
 	return n
 }
 
-// minViolations is how many violations the library's handler must cause. times is how many tries the
+// minViolations is how many violations the library's handler must cause. triesMultiplier is how many tries the
 // product's handler gets for each try of the library's.
 const (
 	minViolations   = 5

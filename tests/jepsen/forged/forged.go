@@ -23,6 +23,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // Scenario is a way to let an old leader meet the next one.
@@ -83,9 +85,9 @@ func (c *cluster) stop() {
 	for _, n := range c.nodes {
 		n.releaseDisk()
 	}
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, n := range c.nodes {
-		wait.Go(func() {
+		wg.Go(func() {
 			if r := n.raft.Load(); r != nil {
 				_ = r.Shutdown().Error() // this also closes the transport
 			}
@@ -95,7 +97,7 @@ func (c *cluster) stop() {
 			n.listener.Close()
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	c.writes.Wait()
 }
 
@@ -264,10 +266,8 @@ func (c *cluster) applied() uint64 {
 }
 
 func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
+	if !wait.Sleep(ctx, d) {
 		return context.Cause(ctx)
-	case <-time.After(d):
-		return nil
 	}
+	return nil
 }

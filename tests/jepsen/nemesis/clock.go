@@ -8,7 +8,7 @@ import (
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
-// slowClockPeer is the peer with a slow clock. beat is its heartbeat timeout, which is 30 times that of the
+// slowClockPeer is the peer with a slow clock. slowHeartbeatTimeout is its heartbeat timeout, which is 30 times that of the
 // others. It believes that it leads for seconds after another peer was elected. A lease prevents
 // that only as long as clocks run at the same speed.
 const (

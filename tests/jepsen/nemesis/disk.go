@@ -154,7 +154,7 @@ func (t *Target) injectDiskFault(fault faultfs.Fault, victims ...int) Fault {
 	}}
 }
 
-// injectSilencingDiskFault is like suffering, but the victims may only deny. When they are a majority, no
+// injectSilencingDiskFault is like injectDiskFault, but the victims may only deny. When they are a majority, no
 // peer has to answer.
 func (t *Target) injectSilencingDiskFault(fault faultfs.Fault, victims ...int) Fault {
 	harm := t.injectDiskFault(fault, victims...)
@@ -169,7 +169,7 @@ func (t *Target) injectSilencingDiskFault(fault faultfs.Fault, victims ...int) F
 // The leader gives up after two seconds, and an election may take three election timeouts.
 const takeoverTimeout = 2*time.Second + 3*time.Second
 
-// injectLeaderDiskFault is like silencing, for a leader. Another peer must lead after takeover.
+// injectLeaderDiskFault is like injectSilencingDiskFault, for a leader. Another peer must lead after takeoverTimeout.
 func (t *Target) injectLeaderDiskFault(fault faultfs.Fault, leader int) Fault {
 	begin := t.Recorder.Now()
 	harm := t.injectSilencingDiskFault(fault, leader)

@@ -12,6 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/failpoint"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -38,7 +39,7 @@ type trigger struct {
 	after func(ctx context.Context, t *Target) error // called when the victim is back, unless nil
 }
 
-// The errands. With traffic, the operations of the clients are enough to reach the step.
+// The triggers. With traffic, the operations of the clients are enough to reach the step.
 var (
 	trafficTrigger = trigger{name: "traffic"}
 	rekeyTrigger   = trigger{name: "a rekey", do: func(ctx context.Context, _ *Target, ask *client.Client, id string, _ *process.Child) error {
@@ -142,7 +143,7 @@ func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm
 		return Fault{}, err
 	}
 	run, end := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Minute)
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	over := make(chan struct{})
 	var failed error
 	closing := func() {}
@@ -156,13 +157,13 @@ func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm
 			}
 			ask, closing = one, done
 		}
-		wait.Go(func() { failed = p.trigger.run(run, t, ask, victim, over) })
+		wg.Go(func() { failed = p.trigger.run(run, t, ask, victim, over) })
 	}
 	harm := Fault{Description: fmt.Sprintf("%s at %s, by %s", victim.Name, p.step, p.trigger.name), Undo: func(ctx context.Context) error {
 		defer end()
 		err := errors.Join(t.ArmFailpoint(victim, ""), startAll(victim))
 		close(over)
-		wait.Wait()
+		wg.Wait()
 		closing()
 		if p.trigger.after != nil {
 			err = errors.Join(err, p.trigger.after(ctx, t))
@@ -183,8 +184,8 @@ func (t *Target) armNextFailpoint(ctx context.Context, list []failpointCase, arm
 	return harm, err
 }
 
-// run repeats the errand until it was hit by the failpoint and has succeeded. Until the fault is
-// over, it asks the given client, and afterwards any peer. When the errand succeeds before it is
+// run repeats the trigger until it was hit by the failpoint and has succeeded. Until the fault is
+// over, it asks the given client, and afterwards any peer. When the trigger succeeds before it is
 // hit, run begins a new one.
 func (e trigger) run(ctx context.Context, t *Target, ask *client.Client, victim *process.Child, over <-chan struct{}) error {
 	id := newID(t)
@@ -203,10 +204,8 @@ func (e trigger) run(ctx context.Context, t *Target, ask *client.Client, victim 
 				id = newID(t)
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 500*time.Millisecond) { // Keepers refuse requests that come too fast
 			return fmt.Errorf("%s: %w (%w)", e.name, err, context.Cause(ctx))
-		case <-time.After(500 * time.Millisecond): // Keepers refuse requests that come too fast
 		}
 	}
 }

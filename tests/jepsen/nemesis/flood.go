@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// probeInterval is the time between two requests at a door. The next one does not wait for the
+	// probeInterval is the time between two requests of a prober. The next one does not wait for the
 	// answer to the previous one, so the share of answers does not depend on how long they take.
 	probeInterval = 500 * time.Millisecond
 	// probeTimeout limits one request. It allows for a busy machine.
@@ -51,7 +51,7 @@ func (d *prober) probe() {
 	}
 }
 
-// newProbers returns the doors of all peers: an application reads a secret, an operator asks for the
+// newProbers returns the probers of all peers: an application reads a secret, an operator asks for the
 // status, and a supervisor asks whether the peer lives. None of them tries again. The caller must
 // call done at the end, even after an error.
 func (t *Target) newProbers(ctx context.Context) (list []*prober, done func(), err error) {
@@ -121,7 +121,7 @@ func sendOnce(ctx context.Context, transport *http.Transport, url, body string) 
 // flood floods all ports of all processes, as callers without rights can. Honest newcomers must get
 // answers meanwhile, and a peer that is started again must reach the Keepers and the other peers.
 func flood(ctx context.Context, t *Target, leader int) (Fault, error) {
-	doors, done, err := t.newProbers(ctx)
+	probers, done, err := t.newProbers(ctx)
 	if err != nil {
 		done()
 		return Fault{}, err
@@ -133,14 +133,14 @@ func flood(ctx context.Context, t *Target, leader int) (Fault, error) {
 	}
 	begun, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	_ = harness.Poll(begun, f.CheckStarted) // Bit reports what is missing
+	_ = harness.Poll(begun, f.CheckStarted) // VerifyEffect reports what is missing
 	run, end := context.WithCancel(context.Background())
 	var wait sync.WaitGroup
 	wait.Go(func() {
 		tick := time.NewTicker(probeInterval)
 		defer tick.Stop()
 		for run.Err() == nil {
-			for _, d := range doors {
+			for _, d := range probers {
 				wait.Go(d.probe)
 			}
 			select {
@@ -153,7 +153,7 @@ func flood(ctx context.Context, t *Target, leader int) (Fault, error) {
 	victim := t.voters(leader)[0]
 	return Fault{Description: "all ports are flooded", Running: t.peers(), Excused: []int{victim}, Check: func(ctx context.Context) (failed error) {
 		leave()
-		for _, d := range doors {
+		for _, d := range probers {
 			if 2*d.succeeded < d.sent {
 				failed = errors.Join(failed, fmt.Errorf("of %d honest %s at %s only %d were answered: %w", d.sent, d.name, harness.PeerName(d.peer), d.succeeded, d.lastErr))
 			}
@@ -166,7 +166,7 @@ func flood(ctx context.Context, t *Target, leader int) (Fault, error) {
 		}
 		limit, cancel := context.WithTimeout(ctx, 45*time.Second)
 		defer cancel()
-		for _, d := range doors {
+		for _, d := range probers {
 			if d.peer != victim {
 				continue
 			}

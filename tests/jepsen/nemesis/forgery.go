@@ -17,6 +17,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/internal/backup"
 	"github.com/spike-ha/spike-ha/internal/localcluster/process"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/snapshot"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
@@ -65,10 +66,7 @@ func (t *Target) forgeObjects(ctx context.Context) (Fault, error) {
 		if i%4 == 0 {
 			_ = t.Operator.TransferLeadership(ctx, harness.PeerName(i/4%t.Voters))
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(200 * time.Millisecond):
-		}
+		wait.Sleep(ctx, 200*time.Millisecond)
 		return err == nil
 	})
 	harm.Running, harm.CheckAfter = t.peers(), t.awaitArchived

@@ -21,6 +21,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -33,7 +34,7 @@ const maxMemoryGrowth = 256 << 20
 // the processors of this machine, and the attack is not about processor time.
 const reconnectDelay = 500 * time.Millisecond
 
-// attack is one hostile behaviour, on a connection of its own.
+// attack is one hostile behavior, on a connection of its own.
 type attack struct {
 	name          string
 	copies        int  // parallel copies for each peer
@@ -183,10 +184,7 @@ func (o *attackResults) repeatAttack(ctx context.Context, a attack, who string, 
 			o.last[name] = err
 		}
 		o.mu.Unlock()
-		select {
-		case <-ctx.Done():
-		case <-time.After(reconnectDelay):
-		}
+		wait.Sleep(ctx, reconnectDelay)
 	}
 }
 
@@ -207,7 +205,7 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 	}
 	o := &attackResults{done: map[string]int{}, last: map[string]error{}, peakMemory: map[int]int{}}
 	run, end := context.WithCancel(context.Background())
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	var want []string
 	for _, a := range attacks {
 		for who, config := range configs {
@@ -217,12 +215,12 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 			want = append(want, who+": "+a.name)
 			for _, api := range t.APIs() {
 				for range a.copies {
-					wait.Go(func() { o.repeatAttack(run, a, who, config, strings.TrimPrefix(api, "https://")) })
+					wg.Go(func() { o.repeatAttack(run, a, who, config, strings.TrimPrefix(api, "https://")) })
 				}
 			}
 		}
 	}
-	wait.Go(func() {
+	wg.Go(func() {
 		for tick := time.NewTicker(200 * time.Millisecond); run.Err() == nil; {
 			for i := range t.Peers() {
 				if now, err := t.memory(i); err == nil {
@@ -250,7 +248,7 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 		return failed
 	}, Undo: func(context.Context) error {
 		end()
-		wait.Wait()
+		wg.Wait()
 		return source.Close()
 	}, VerifyEffect: func(context.Context) error {
 		var failed error

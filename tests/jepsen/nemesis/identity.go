@@ -15,6 +15,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/identity"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -39,12 +40,10 @@ func identityNemeses() []Nemesis {
 				harm := Fault{Description: "no SVID for longer than one lives", Silenced: t.peers(), Undo: func(context.Context) error { return t.Authority.Resume() }, Check: func(ctx context.Context) error {
 					return t.checkSVIDRejected(ctx, svid, t.Authority.Bundle(), "who has an SVID is let in by a peer whose own one has ended")
 				}}
-				select {
-				case <-ctx.Done():
+				if !wait.Sleep(ctx, svidLifetime) { // the last SVID has expired
 					return harm, ctx.Err()
-				case <-time.After(svidLifetime): // the last SVID has expired
-					return harm, nil
 				}
+				return harm, nil
 			}},
 	}
 }

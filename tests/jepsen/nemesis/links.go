@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -122,7 +123,7 @@ func linkPairs(from, to []int) (list [][2]int) {
 	return list
 }
 
-// withLinkCheck returns the harm with two more parts. Undo also heals all links. Bit checks the traffic
+// withLinkCheck returns the fault with two more parts. Undo also heals all links. VerifyEffect checks the traffic
 // over the given links, added up from now until Undo.
 func (h Fault) withLinkCheck(t *Target, links [][2]int, shows func(harness.Traffic) error) Fault {
 	sum := func() (n harness.Traffic, failed error) {
@@ -181,12 +182,10 @@ func cutFollowerOneWay(cut func(t *Target, victim, other int)) func(context.Cont
 		}
 		usual := func(ctx context.Context) (float64, error) {
 			begin := t.Recorder.Now()
-			select {
-			case <-ctx.Done():
+			if !wait.Sleep(ctx, baselinePaceWindow) {
 				return 0, ctx.Err()
-			case <-time.After(baselinePaceWindow):
-				return pace(begin), nil
 			}
+			return pace(begin), nil
 		}
 		before, err := usual(ctx)
 		if err != nil {

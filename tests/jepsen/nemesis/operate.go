@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -36,11 +37,11 @@ func operatorNemeses() []Nemesis {
 			return t.rotateKeysRepeatedly(), nil
 		}},
 		{Name: "rekey", About: "a new root key and new shares, while the leader is killed", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
-			var wait sync.WaitGroup
+			var wg sync.WaitGroup
 			var failed error
 			id := newID(t)
 			whole, end := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Minute)
-			wait.Go(func() { // repeats the same rekey until it is finished
+			wg.Go(func() { // repeats the same rekey until it is finished
 				defer end()
 				failed = harness.Poll(whole, func() error {
 					limit, cancel := context.WithTimeout(whole, 15*time.Second)
@@ -53,7 +54,7 @@ func operatorNemeses() []Nemesis {
 			}
 			return Fault{Description: "killed: " + harness.PeerName(leader), Silenced: []int{leader}, Running: t.peers(leader), Undo: func(context.Context) error {
 					err := startAll(t.Peer(leader))
-					wait.Wait()
+					wg.Wait()
 					if err == nil {
 						err = failed
 					}
@@ -87,10 +88,7 @@ func (t *Target) rotateKeysRepeatedly() Fault {
 		if t.Operator.RotateKeys(ctx) != nil {
 			return false
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(time.Second):
-		}
+		wait.Sleep(ctx, time.Second)
 		return true
 	})
 }

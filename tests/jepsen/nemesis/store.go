@@ -7,6 +7,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/tests/harness"
 )
 
@@ -55,10 +56,7 @@ func (t *Target) injectS3Fault(what string, rules []s3server.Rule) Fault {
 		} else {
 			_, _ = t.Operator.DrillArchive(ctx)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(500 * time.Millisecond):
-		}
+		wait.Sleep(ctx, 500*time.Millisecond)
 		return true
 	})
 	quiet := harm.Undo

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/client"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 	"github.com/spike-ha/spike-ha/tests/jepsen/check"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -66,10 +67,7 @@ func (p *Process) do(ctx context.Context, op history.Op, do func(context.Context
 		}
 	})
 	if op.Outcome == history.Unknown && !p.Final {
-		select {
-		case <-ctx.Done():
-		case <-time.After(pauseAfterUnknown):
-		}
+		wait.Sleep(ctx, pauseAfterUnknown)
 	}
 	return op
 }
