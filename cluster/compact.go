@@ -4,7 +4,10 @@ import (
 	"errors"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/raft"
+
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // runLogCompaction takes a snapshot each time that the log has grown by Config.SnapshotBytes, or by half the size of
@@ -12,30 +15,28 @@ import (
 // little, but at most 16,384.
 func (n *Node) runLogCompaction() {
 	n.refreshSnapshotSize()
-	pause := time.Duration(0) // delay after a failed snapshot
+	retry := backoff.ExponentialBackOff{InitialInterval: time.Second, MaxInterval: time.Minute, Multiplier: 2}
 	for {
-		select {
-		case <-n.ctx.Done():
-			return
-		case <-time.After(pause):
-		}
 		select {
 		case <-n.ctx.Done():
 			return
 		case <-n.data.Log.SnapshotDue:
 		}
 		r := n.raft.Load()
-		// Entries that were stored while the last snapshot was written have filled Grown again.
+		// Entries that were stored while the last snapshot was written have filled SnapshotDue again.
 		if r == nil || !n.data.Log.IsSnapshotDue() {
 			continue
 		}
 		err := n.takeSnapshot(r)
 		if err == nil || n.ctx.Err() != nil {
-			pause = 0
+			retry.Reset()
 			continue
 		}
-		pause = min(max(2*pause, time.Second), time.Minute)
-		n.log.Warn("failed to take a Raft snapshot; retrying", "error", err, "retry_in", pause)
+		delay := retry.NextBackOff()
+		n.log.Warn("failed to take a Raft snapshot; retrying", "error", err, "retry_in", delay)
+		if !wait.Sleep(n.ctx, delay) {
+			return
+		}
 	}
 }
 

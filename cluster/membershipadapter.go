@@ -8,10 +8,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/cluster/membership"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // membershipAdapter implements membership.Log: the log as package membership uses it.
@@ -166,7 +168,8 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 		return behind(applied, first)
 	}
 	deadline := time.Now().Add(max(n.cfg.Timing.Heartbeat, 100*time.Millisecond))
-	for pause := 5 * time.Millisecond; ; pause *= 2 {
+	retry := backoff.ExponentialBackOff{InitialInterval: 5 * time.Millisecond, MaxInterval: time.Second, Multiplier: 2}
+	for {
 		commit, err := n.readIndex.lastCommandIndex(r.CommitIndex())
 		if err != nil {
 			return err
@@ -181,10 +184,8 @@ func (l membershipAdapter) CheckCaughtUp(ctx context.Context, id string) error {
 			return behind(applied, commit)
 		}
 		n.readIndex.broadcastCommitIndex(commit) // an idle follower learns the commit index late
-		select {
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, retry.NextBackOff()) {
 			return behind(applied, commit)
-		case <-time.After(pause):
 		}
 	}
 }
@@ -202,10 +203,10 @@ func (l membershipAdapter) ReachableMembers(ctx context.Context, members []raft.
 	}
 	term := r.CurrentTerm()
 	var mu sync.Mutex // guards alive
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, m := range members {
 		id := string(m.ID)
-		wait.Go(func() {
+		wg.Go(func() {
 			if id != n.cfg.ID {
 				if _, err := n.fetchAppliedIndex(ctx, term, id); err != nil {
 					return
@@ -216,7 +217,7 @@ func (l membershipAdapter) ReachableMembers(ctx context.Context, members []raft.
 			alive[id] = true
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	return alive
 }
 

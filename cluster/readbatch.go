@@ -53,20 +53,20 @@ func (g *readIndexBatcher) do(ctx context.Context) (uint64, error) {
 	}
 }
 
-func (g *readIndexBatcher) run(life context.Context, r *readIndexBatch) {
+func (g *readIndexBatcher) run(ctx context.Context, r *readIndexBatch) {
 	defer g.n.wg.Done()
 	defer close(r.done)
 	select {
 	case g.slots <- struct{}{}:
 		defer func() { <-g.slots }()
-	case <-life.Done():
+	case <-ctx.Done():
 		r.err = ErrStopped
 	}
 	g.mu.Lock()
 	g.next = nil // callers that arrive now get a later run
 	g.mu.Unlock()
 	if r.err == nil {
-		r.index, r.err = g.fetch(life)
+		r.index, r.err = g.fetch(ctx)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 	"github.com/spike-ha/spike-ha/cluster/internal/transport"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // TransferLeadership hands leadership to the peer to. When to is "", it chooses a voter that has
@@ -80,10 +81,7 @@ func (n *Node) pickTransferTarget(ctx context.Context, r *raft.Raft, candidates 
 					found <- s
 					return
 				}
-				select {
-				case <-time.After(10 * time.Millisecond):
-				case <-ctx.Done():
-				}
+				wait.Sleep(ctx, 10*time.Millisecond)
 			}
 		}()
 	}

@@ -37,6 +37,6 @@
 // state was written by a holder of the archive key, and that the log from the snapshot to the
 // requested index is complete. Otherwise it returns an error that names the object.
 //
-// The package imports no other package of this repository except failpoint. Keys and state come
+// The package imports no other package of this repository except failpoint and wait. Keys and state come
 // through small interfaces.
 package snapshot

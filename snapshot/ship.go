@@ -7,9 +7,12 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math/rand/v2"
 	"sync"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // Source is the peer whose log is shipped.
@@ -86,14 +89,14 @@ type ShipperStatus struct {
 type Shipper struct {
 	cfg ShipperConfig
 
-	mu              sync.Mutex // guards the next fields
-	status          ShipperStatus
-	startedAt       time.Time     // start of Run
-	isSnapshotting  bool          // a scheduled snapshot is in progress
-	nextSnapshotAt  time.Time     // earliest time of the next snapshot after a failure
-	snapshotBackoff time.Duration // time between the last failure and retry
-	snapshotError   string        // error of the last scheduled snapshot; empty if it succeeded
-	nextScanAt      time.Time     // time of the next look at the archive
+	mu             sync.Mutex // guards the next fields
+	status         ShipperStatus
+	startedAt      time.Time                  // start of Run
+	isSnapshotting bool                       // a scheduled snapshot is in progress
+	nextSnapshotAt time.Time                  // earliest time of the next snapshot after a failure
+	snapshotRetry  backoff.ExponentialBackOff // delays after failed snapshots
+	snapshotError  string                     // error of the last scheduled snapshot; empty if it succeeded
+	nextScanAt     time.Time                  // time of the next look at the archive
 
 	wake               chan struct{} // capacity 1; signals that there is much to ship
 	shippedKeyringHash [32]byte      // SHA-256 of the keyring that is in the archive
@@ -122,7 +125,8 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 	if cfg.KnownShippedIndex == nil {
 		cfg.KnownShippedIndex = func() uint64 { return 0 }
 	}
-	return &Shipper{cfg: cfg, wake: make(chan struct{}, 1)}
+	retry := backoff.ExponentialBackOff{InitialInterval: min(10*cfg.ShipInterval, maxSnapshotBackoff), MaxInterval: maxSnapshotBackoff, Multiplier: 2}
+	return &Shipper{cfg: cfg, snapshotRetry: retry, wake: make(chan struct{}, 1)}
 }
 
 // Wake makes the Shipper read the log now, not only after ShipInterval. It has no effect while the store
@@ -160,6 +164,10 @@ func (s *Shipper) Run(ctx context.Context) {
 	defer snapshots.Wait()
 	at := uint64(0)
 	pause := time.Duration(0)
+	// The delays are random, so that successive peers do not retry at the same moments.
+	retry := backoff.ExponentialBackOff{
+		InitialInterval: min(2*s.cfg.ShipInterval, s.cfg.MaxBackoff), MaxInterval: s.cfg.MaxBackoff, Multiplier: 2, RandomizationFactor: 0.25,
+	}
 	var wake <-chan struct{} // nil after a failure
 	for {
 		select {
@@ -192,15 +200,14 @@ func (s *Shipper) Run(ctx context.Context) {
 		}
 		if err == nil {
 			s.updateStatus(func(st *ShipperStatus) { st.Error, st.Since = "", s.cfg.Now() })
+			retry.Reset()
 			pause, wake = s.cfg.ShipInterval, s.wake
 			continue
 		}
 		if first := s.recordError(err); first {
 			s.cfg.Logger.Warn("failed to upload the log to the archive; retrying, and writes continue", "error", err)
 		}
-		pause = min(max(2*pause, s.cfg.ShipInterval), s.cfg.MaxBackoff)
-		// Random, so that successive peers do not retry at the same moments.
-		pause += rand.N(pause/2 + 1)
+		pause = retry.NextBackOff()
 	}
 }
 
@@ -240,9 +247,7 @@ func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	plan, findings, err := s.scanArchive(ctx, before.Snapshot)
 	if err == nil && plan.Last < known {
 		// A list may lag behind what was stored. A second one, a little later, would not.
-		select {
-		case <-time.After(listLag * s.cfg.ShipInterval):
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, listLag*s.cfg.ShipInterval) {
 			return 0, ctx.Err()
 		}
 		plan, findings, err = s.scanArchive(ctx, ObjectInfo{})
@@ -401,12 +406,13 @@ func (s *Shipper) takeScheduledSnapshot(ctx context.Context) {
 	defer s.mu.Unlock()
 	s.isSnapshotting = false
 	if err == nil || ctx.Err() != nil {
-		s.nextSnapshotAt, s.snapshotBackoff, s.snapshotError = time.Time{}, 0, ""
+		s.nextSnapshotAt, s.snapshotError = time.Time{}, ""
+		s.snapshotRetry.Reset()
 		return
 	}
-	s.snapshotBackoff = min(max(2*s.snapshotBackoff, 10*s.cfg.ShipInterval), maxSnapshotBackoff)
-	s.nextSnapshotAt, s.snapshotError = s.cfg.Now().Add(s.snapshotBackoff), "no new snapshot: "+err.Error()
-	s.cfg.Logger.Warn("failed to upload a snapshot to the archive; retrying", "in", s.snapshotBackoff, "error", err)
+	delay := s.snapshotRetry.NextBackOff()
+	s.nextSnapshotAt, s.snapshotError = s.cfg.Now().Add(delay), "no new snapshot: "+err.Error()
+	s.cfg.Logger.Warn("failed to upload a snapshot to the archive; retrying", "in", delay, "error", err)
 }
 
 // SnapshotInterval returns the current time between two snapshots.

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
@@ -132,7 +133,11 @@ func checkAddressChange(c raft.Configuration, s raft.Server, address string) (do
 type addressUpdate struct {
 	lastError string // reason why the leader did not accept the address
 	retryAt   time.Time
-	pause     time.Duration
+	retry     backoff.ExponentialBackOff
+}
+
+func newAddressUpdate() *addressUpdate {
+	return &addressUpdate{retry: backoff.ExponentialBackOff{InitialInterval: 250 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 2}}
 }
 
 // announceAddress tells the other peers this peer's address when the log has another one.
@@ -143,15 +148,14 @@ func (ms *Members) announceAddress(p *addressUpdate) {
 	}
 	ctx, cancel := context.WithTimeout(ms.ctx, ms.cfg.RequestTimeout)
 	defer cancel()
-	p.pause = min(max(2*p.pause, 250*time.Millisecond), 5*time.Second)
-	defer func() { p.retryAt = time.Now().Add(p.pause) }()
+	defer func() { p.retryAt = time.Now().Add(p.retry.NextBackOff()) }()
 	req := &peerpb.AdmitRequest{Id: ms.cfg.ID, Scope: ms.Scope(), Address: ms.cfg.Advertise}
 	for _, id := range ms.knownPeerIDs() {
 		_, _ = ms.sendAdmit(ctx, id, req)
 	}
 	err := ms.UpdateAddress(ctx, ms.cfg.ID, ms.cfg.Advertise)
 	if err == nil {
-		return // the address is changed, or soon will be; otherwise moved is called again
+		return // the address is changed, or soon will be; otherwise announceAddress is called again
 	}
 	if why := err.Error(); why != p.lastError && ms.ctx.Err() == nil {
 		p.lastError = why

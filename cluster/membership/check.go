@@ -19,7 +19,7 @@ func (ms *Members) runMembershipCheck() {
 	t := time.NewTicker(ms.membershipCheckInterval())
 	defer t.Stop()
 	stranger := false // this peer was told that it does not belong, and Problem has the reason
-	var move addressUpdate
+	move := newAddressUpdate()
 	if ms.unverified.Load() {
 		ms.refreshView()
 		ms.unverified.Store(false)
@@ -48,7 +48,7 @@ func (ms *Members) runMembershipCheck() {
 					ms.cfg.Logger.Info("this peer is a member again")
 				}
 			}
-			ms.announceAddress(&move)
+			ms.announceAddress(move)
 			continue
 		}
 		ms.stableTicks.Store(max(ms.stableTicks.Load()-1, 0))

@@ -7,10 +7,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/raft"
 
 	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
+	"github.com/spike-ha/spike-ha/internal/wait"
 )
 
 // This file forms a cluster, once in its life. The peer with the lowest id coordinates:
@@ -31,36 +33,28 @@ const formRetryInterval = 250 * time.Millisecond
 
 // runFormation repeats formStep until the cluster has formed on all peers.
 func (ms *Members) runFormation() {
-	t := time.NewTimer(0)
-	defer t.Stop()
-	slow := formRetryInterval
-	for {
-		select {
-		case <-ms.ctx.Done():
-			return
-		case <-t.C:
-		}
+	// An attempt of a cold start costs more than other steps, so its retries slow down.
+	coldStartRetry := backoff.ExponentialBackOff{InitialInterval: formRetryInterval, MaxInterval: 16 * formRetryInterval, Multiplier: 2}
+	for delay := time.Duration(0); wait.Sleep(ms.ctx, delay); {
 		if ms.removed.Load() { // until this peer is a member again
-			t.Reset(8 * formRetryInterval)
+			delay = 8 * formRetryInterval
 			continue
 		}
 		done, err := ms.formStep(ms.ctx)
-		retry := formRetryInterval
+		delay = formRetryInterval
 		if ms.running.Load() {
 			// The cluster has formed here. Another peer is down, or does not know it yet.
-			retry = 8 * formRetryInterval
+			delay = 8 * formRetryInterval
 			if errors.Is(err, mux.ErrNotReady) {
 				err = nil
 			}
 		} else if ms.cfg.ColdStart && errors.Is(err, ErrColdStart) {
-			retry = slow // each attempt of a cold start costs more
-			slow = min(2*slow, 16*formRetryInterval)
+			delay = coldStartRetry.NextBackOff()
 		}
 		ms.setProblem(err)
 		if done {
 			return
 		}
-		t.Reset(retry)
 	}
 }
 

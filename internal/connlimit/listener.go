@@ -24,6 +24,8 @@ import (
 	"runtime"
 	"sync"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
 )
 
 const (
@@ -141,10 +143,11 @@ func (g *Listener) spawn(f func()) bool {
 
 func (g *Listener) runAccept() {
 	defer g.closeDone()
-	for delay := time.Duration(0); ; {
+	retry := backoff.ExponentialBackOff{InitialInterval: 5 * time.Millisecond, MaxInterval: time.Second, Multiplier: 2}
+	for {
 		raw, err := g.inner.Accept()
 		if err == nil {
-			delay = 0
+			retry.Reset()
 			g.beginHandshake(raw)
 			continue
 		}
@@ -152,9 +155,8 @@ func (g *Listener) runAccept() {
 			return
 		}
 		g.rejections.add(reasonAcceptFailed, "", err)
-		delay = min(max(2*delay, 5*time.Millisecond), time.Second)
 		select {
-		case <-time.After(delay):
+		case <-time.After(retry.NextBackOff()):
 		case <-g.done:
 			return
 		}

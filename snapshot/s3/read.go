@@ -5,12 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/cenkalti/backoff/v5"
 
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
@@ -26,6 +27,10 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 	}
 	size := aws.ToInt64(out.ContentLength)
 	r := &resumingReader{b: b, ctx: ctx, name: name, etag: aws.ToString(out.ETag), body: out.Body, size: size}
+	// Each delay is random between zero and twice the interval, like those of the SDK.
+	r.delays = backoff.ExponentialBackOff{
+		InitialInterval: min(time.Second, b.retry.maxBackoff) / 2, MaxInterval: b.retry.maxBackoff / 2, Multiplier: 2, RandomizationFactor: 1,
+	}
 	return r, snapshot.Object{Name: name, Size: size, Modified: aws.ToTime(out.LastModified)}, nil
 }
 
@@ -38,6 +43,7 @@ type resumingReader struct {
 	body         io.ReadCloser
 	offset, size int64
 	failures     int // consecutive requests that returned no data
+	delays       backoff.ExponentialBackOff
 }
 
 func (r *resumingReader) Read(p []byte) (int, error) {
@@ -47,6 +53,7 @@ func (r *resumingReader) Read(p []byte) (int, error) {
 		switch {
 		case n > 0:
 			r.failures = 0
+			r.delays.Reset()
 			if r.offset > r.size {
 				return 0, fmt.Errorf("%w: the response is longer than its Content-Length", snapshot.ErrUnavailable)
 			}
@@ -69,10 +76,8 @@ func (r *resumingReader) resume(because error) error {
 	if r.ctx.Err() != nil || r.etag == "" || r.failures >= r.b.retry.attempts {
 		return because
 	}
-	select {
-	case <-r.ctx.Done():
+	if !wait.Sleep(r.ctx, r.delays.NextBackOff()) {
 		return because
-	case <-time.After(rand.N(min(r.b.retry.maxBackoff, time.Second<<(r.failures-1))) + 1):
 	}
 	out, err := r.b.client.GetObject(r.ctx, &s3.GetObjectInput{Bucket: &r.b.bucket, Key: &r.name, IfMatch: &r.etag, Range: aws.String(fmt.Sprintf("bytes=%d-", r.offset))})
 	if err != nil {
