@@ -72,7 +72,7 @@ test-flaky: ## each test of "make test" three times, beside a load on all cores;
 
 test-long: ## what takes minutes per case: long histories under faults, long fuzzing
 	SPIKE_TEST_LONG=1 $(GO) -C tests $(TEST) -timeout 60m -run '^(TestSlowLinearizable|TestSlowCounterUnderKills)$$' ./e2e
-	$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./cli ./internal/node
+	$(GO) $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./cli ./internal/node ./internal/backup ./internal/keymanager
 	$(GO) -C tests $(TEST) -parallel 4 -timeout 30m -run '$(LONG)' ./e2e
 	$(MAKE) fuzz FUZZTIME=100000x
 

@@ -145,15 +145,15 @@ func TestSearchAfterALostAuditLog(t *testing.T) {
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
 	thief := c.Client(nodetest.RolePath("operator"))
-	put(t, super, "team/db", "x")
-	get(t, thief, "team/db")
+	nodetest.Put(t, super, "team/db", "x")
+	nodetest.Get(t, thief, "team/db")
 	if _, err := super.Purge(ctx, "team/db"); err != nil {
 		t.Fatal(err)
 	}
-	rotate(t, super, "audit-path")
+	nodetest.RotateKeys(t, super, "audit-path")
 	count := c.Node(0).Status(ctx).Peers[0].AuditCount
 	nodetest.Eventually(t, "the records are archived and anchored", func() error {
-		list, err := openArchive(t, dir).List(ctx, [16]byte{})
+		list, err := nodetest.OpenArchive(t, dir).List(ctx, [16]byte{})
 		anchor, _ := audit.ParseAnchor(c.Node(0).Status(ctx).Peers[0].AuditAnchor)
 		for _, item := range list {
 			if item.Peer != "" && item.Last >= count && anchor.Count >= count {

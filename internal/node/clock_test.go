@@ -16,10 +16,10 @@ import (
 func TestOneWrongClockDecidesNothing(t *testing.T) {
 	t.Parallel()
 	const year, month = 365 * 24 * time.Hour, 30 * 24 * time.Hour
-	var clocks [3]clock
+	var clocks [3]nodetest.Clock
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Now = "file://"+dir, clocks[i].now
+		cfg.Archive.URL, cfg.Now = "file://"+dir, clocks[i].Now
 	}})
 	leader := c.WaitLeader()
 	su := c.Client(nodetest.RolePath("superuser"), leader)
@@ -35,7 +35,7 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 	}
 	put("kept", month)
 	for _, jump := range []time.Duration{year, -2 * year} {
-		clocks[leader].advance(jump)
+		clocks[leader].Advance(jump)
 		put("kept", month)
 		put("short", time.Second)
 		nodetest.Eventually(t, "a version expires, and the alarm is on", func() error {
@@ -60,7 +60,7 @@ func TestOneWrongClockDecidesNothing(t *testing.T) {
 			t.Errorf("%+v", v)
 		}
 	}
-	archive := openArchive(t, dir)
+	archive := nodetest.OpenArchive(t, dir)
 	list, err := archive.List(ctx, [16]byte{})
 	if err != nil {
 		t.Fatal(err)

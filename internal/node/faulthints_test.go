@@ -11,6 +11,7 @@ import (
 	"github.com/spike-ha/spike-ha/cli"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/replica"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
@@ -30,9 +31,9 @@ func TestLongHintAboutACutAuditFile(t *testing.T) {
 	t.Parallel()
 	archive := "file://" + t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Audit.FileBytes = 4 << 10 }})
-	fillAudit(t, c, 0)
+	nodetest.FillAuditLogs(t, c, 0)
 	c.Stop(0)
-	file := closedFiles(t, c, 0)[0]
+	file := nodetest.ClosedAuditFiles(t, c, 0)[0]
 	info, err := os.Stat(file)
 	if err != nil {
 		t.Fatal(err)
@@ -44,7 +45,7 @@ func TestLongHintAboutACutAuditFile(t *testing.T) {
 	c.Start(0)
 	advice := awaitLine(t, c, "which records this audit file contains", "status")
 	command := wantMatch(t, advice, `'spikectl ([^']+) DIRECTORY'`)[1]
-	output, status := trySpikectl(c, append(strings.Fields(command), filepath.Dir(file))...)
+	output, status := clitest.Try(c, append(strings.Fields(command), filepath.Dir(file))...)
 	if status == cli.ExitOK {
 		t.Errorf("the damaged log passes: %s", output)
 	}
@@ -59,16 +60,16 @@ func TestLongHintAboutAnArchiveBehind(t *testing.T) {
 	proxy := server.Proxy(t, 1)
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = proxy.URL("behind") }})
 	super := c.Client(nodetest.RolePath("superuser"))
-	rotate(t, super, "audit-path") // succeeds once the level has risen
-	saveSnapshots(t, super, 1)
+	nodetest.RotateKeys(t, super, "audit-path") // succeeds once the level has risen
+	nodetest.SaveSnapshots(t, super, 1)
 	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
-	put(t, super, "kept", "value")
+	nodetest.Put(t, super, "kept", "value")
 	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
-	if errorReason(err) != "archive_behind" {
+	if nodetest.ErrorReason(err) != "archive_behind" {
 		t.Fatalf("the restore ends with %v", err)
 	}
 	wantMatch(t, followHint(t, c, err.Error(), "status"), "Archive .*FAILING: .*AccessDenied")
@@ -83,7 +84,7 @@ func TestLongHintAboutIgnoredConditions(t *testing.T) {
 	proxy.IgnoreConditions(t)
 	address := proxy.URL("ignorant")
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = direct }})
-	saveSnapshots(t, c.Client(nodetest.RolePath("superuser")), 1)
+	nodetest.SaveSnapshots(t, c.Client(nodetest.RolePath("superuser")), 1)
 	c.Stop(0)
 	moveAside(t, c.DataDir(0))
 	c.Configure(0, func(cfg *node.Config) { cfg.Archive.URL, cfg.Archive.RestoreLatest = address, true })

@@ -19,6 +19,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cli"
 	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -78,7 +79,7 @@ func (b *breakpoints) runUntil(t *testing.T, words string, request func() string
 // spikectlOutputFunc returns a function that runs a command and returns its output, whatever its exit status.
 func spikectlOutputFunc(c *nodetest.Cluster, args ...string) func() string {
 	return func() string {
-		output, _ := trySpikectl(c, args...)
+		output, _ := clitest.Try(c, args...)
 		return output
 	}
 }
@@ -92,7 +93,7 @@ func interruptAt(t *testing.T, c *nodetest.Cluster, words, role string, args ...
 	b.waiting.Store(words, func() { interrupt() })
 	args = append(args, "--socket", c.WorkloadSocket(nodetest.RolePath(role)), "--address", c.Address(0),
 		"--trust-root", nodetest.TrustDomain, "--timeout", nodetest.Timeout.String())
-	var output safeBuffer
+	var output nodetest.SafeBuffer
 	cli.Main(running, args, strings.NewReader(""), io.Discard, io.MultiWriter(&output, &b))
 	return mustMatch(t, output.String(), `Hint: .*`)
 }
@@ -112,7 +113,7 @@ func followHintUntil(t *testing.T, c *nodetest.Cluster, text, words, pattern str
 	t.Helper()
 	command := strings.Trim(mustMatch(t, text, `'spikectl `+words+`[^']*'`), "'")
 	nodetest.Eventually(t, command, func() error {
-		output, _ := trySpikectl(c, strings.Fields(command)[1:]...)
+		output, _ := clitest.Try(c, strings.Fields(command)[1:]...)
 		if !regexp.MustCompile(pattern).MatchString(output) {
 			return fmt.Errorf("no match for %q in: %s", pattern, output)
 		}
@@ -154,11 +155,11 @@ func TestLongHintsAfterAnInterruption(t *testing.T) {
 	hint := interruptAt(t, c, "committed:", "superuser", "key", "rekey", "--threshold", "3", "--wait")
 	mustMatch(t, hint, "the rekey is committed")
 	mustMatch(t, followHint(t, c, hint, "key status"), `share set: \w+, 3 of 3`)
-	waitRekeyFinished(t, c, super)
+	nodetest.WaitRekeyFinished(t, c, super)
 
 	var recipients string
 	for range 3 {
-		output := spikectl(t, c, "operator", "keygen", "--out", filepath.Join(t.TempDir(), "key"))
+		output := clitest.Run(t, c, "operator", "keygen", "--out", filepath.Join(t.TempDir(), "key"))
 		recipients += mustMatch(t, output, `age1\w+\n`)
 	}
 	file := filepath.Join(t.TempDir(), "recipients")
@@ -168,12 +169,12 @@ func TestLongHintsAfterAnInterruption(t *testing.T) {
 	hint = interruptAt(t, c, "give each file", "recover",
 		"operator", "recover", "--recipients-file", file, "--out", t.TempDir())
 	mustMatch(t, hint, "keep the files")
-	if !hasAlarm(t, super, "recovery-missing") {
+	if !nodetest.HasAlarm(t, super, "recovery-missing") {
 		t.Fatal("the alarm has ended, although the cluster has not heard of the files")
 	}
 	followHint(t, c, hint, "operator recover",
 		"FILE", file+" --out "+t.TempDir()+" --socket "+c.WorkloadSocket(nodetest.RolePath("recover")))
-	if hasAlarm(t, super, "recovery-missing") {
+	if nodetest.HasAlarm(t, super, "recovery-missing") {
 		t.Error("the advised command has not ended the alarm")
 	}
 }
@@ -181,20 +182,20 @@ func TestLongHintsAfterAnInterruption(t *testing.T) {
 // A rotation is refused while a peer lacks the new root key. The status names the cause.
 func TestLongHintAboutAPeerBehindARekey(t *testing.T) {
 	t.Parallel()
-	var gates []*blockingProxy
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: withKeeperProxies(t, 2, &gates)})
-	for _, g := range gates {
-		g.close(true)
+	var proxies []*nodetest.KeeperProxy
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: nodetest.WithKeeperProxies(t, 2, &proxies)})
+	for _, g := range proxies {
+		g.SetCut(true)
 	}
-	spikectl(t, c, "key", "rekey")
-	output, _ := trySpikectl(c, "key", "rotate")
+	clitest.Run(t, c, "key", "rekey")
+	output, _ := clitest.Try(c, "key", "rotate")
 	hint := mustMatch(t, output, `nexus-3 must get the new root key.*`)
 	followHintUntil(t, c, hint, "status", `failed to get newer ones: .*keeper-1`)
-	for _, g := range gates {
-		g.close(false)
+	for _, g := range proxies {
+		g.SetCut(false)
 	}
-	waitRekeyFinished(t, c, c.Client(nodetest.RolePath("superuser")))
-	spikectl(t, c, "key", "rotate")
+	nodetest.WaitRekeyFinished(t, c, c.Client(nodetest.RolePath("superuser")))
+	clitest.Run(t, c, "key", "rotate")
 }
 
 // A peer that cannot collect recovery shares advises how to reach one that can.
@@ -202,10 +203,10 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	super, restore := c.Client(nodetest.RolePath("superuser")), c.Client(nodetest.RolePath("restore"))
-	put(t, super, "a/b", "x")
-	shares := exportRecoveryShares(t, c)
+	nodetest.Put(t, super, "a/b", "x")
+	shares := nodetest.ExportRecoveryShares(t, c)
 	// No peer has keys afterwards, so a sealed leader does not hand over by itself.
-	spikectl(t, c, "operator", "seal", "--yes")
+	clitest.Run(t, c, "operator", "seal", "--yes")
 	for i := range 3 {
 		c.Stop(i)
 	}
@@ -213,13 +214,13 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 		c.StopKeeper(i)
 		c.StartKeeper(i)
 	}
-	startAll(c)
+	nodetest.StartAll(c)
 	if err := super.Unseal(ctx, ""); err != nil {
 		t.Fatal(err)
 	}
 
 	previous := c.WaitLeader()
-	spikectl(t, c, "cluster", "transfer")
+	clitest.Run(t, c, "cluster", "transfer")
 	hint := mustMatch(t, fmt.Sprint(c.Node(previous).SubmitShareDirectly(ctx, shares[0])), `or the leader changed.*`)
 	leader := fmt.Sprint("nexus-", c.WaitLeader()+1)
 	followHintUntil(t, c, hint, "status", `Leader +`+leader)
@@ -234,7 +235,7 @@ func TestLongHintsAboutTheCollectorOfShares(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := get(t, super, "a/b"); got != "x" {
+	if got := nodetest.Get(t, super, "a/b"); got != "x" {
 		t.Errorf("the secret is %q after the restore", got)
 	}
 }

@@ -4,43 +4,18 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/spike-ha/spike-ha/cli"
 	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 )
 
 // Scripts in cli/testdata follow most hints. These helpers are for states that a script cannot
 // reach, because they take a fault at a Keeper or at a store.
-
-// trySpikectl runs a command as the superuser at the first peer, and returns all its output.
-func trySpikectl(c *nodetest.Cluster, args ...string) (output string, status int) {
-	var out, errs safeBuffer // a slow command prints a note from another goroutine
-	var global []string
-	for flag, value := range map[string]string{"--socket": c.WorkloadSocket(nodetest.RolePath("superuser")),
-		"--address": c.Address(0), "--trust-root": nodetest.TrustDomain, "--timeout": nodetest.Timeout.String()} {
-		if !slices.Contains(args, flag) {
-			global = append(global, flag, value)
-		}
-	}
-	status = cli.Main(ctx, append(global, args...), strings.NewReader(""), &out, &errs)
-	return out.String() + errs.String(), status
-}
-
-// spikectl is like trySpikectl, for a command that must succeed.
-func spikectl(t *testing.T, c *nodetest.Cluster, args ...string) string {
-	t.Helper()
-	output, status := trySpikectl(c, args...)
-	if status != cli.ExitOK {
-		t.Fatalf("spikectl %v ends with %d: %s", args, status, output)
-	}
-	return output
-}
 
 // followHint runs the command that text advises and that begins with words. fill holds pairs of a
 // word in capitals and its value.
@@ -50,7 +25,7 @@ func followHint(t *testing.T, c *nodetest.Cluster, text, words string, fill ...s
 	if m == nil {
 		t.Fatalf("nothing advises 'spikectl %s' in: %s", words, text)
 	}
-	return spikectl(t, c, strings.Fields(strings.NewReplacer(fill...).Replace(m[1]))...)
+	return clitest.Run(t, c, strings.Fields(strings.NewReplacer(fill...).Replace(m[1]))...)
 }
 
 // Messages about a bucket that refuses or hangs advise commands that work in that state.
@@ -59,12 +34,12 @@ func TestLongHintsAboutABucket(t *testing.T) {
 	server := s3server.Start(t)
 	proxy := server.Proxy(t, 1)
 	direct, address := server.Bucket(t, "hints"), proxy.URL("hints")
-	clock := &clock{}
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Now = address, clock.now }})
+	clock := &nodetest.Clock{}
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL, cfg.Now = address, clock.Now }})
 	shown := func(words string, args ...string) (output string) {
 		t.Helper()
 		nodetest.Eventually(t, words, func() error {
-			if output, _ = trySpikectl(c, args...); !strings.Contains(output, words) {
+			if output, _ = clitest.Try(c, args...); !strings.Contains(output, words) {
 				return errors.New(output)
 			}
 			return nil
@@ -72,27 +47,27 @@ func TestLongHintsAboutABucket(t *testing.T) {
 		return output
 	}
 	super := c.Client(nodetest.RolePath("superuser"))
-	spikectl(t, c, "snapshot", "schedule", "--keep-newest", "1")
-	saveSnapshots(t, super, 3)
+	clitest.Run(t, c, "snapshot", "schedule", "--keep-newest", "1")
+	nodetest.SaveSnapshots(t, super, 3)
 
 	// The peer may not delete, and another identity may.
 	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "DELETE"})
 	shown("each decrypted", "snapshot", "drill")
 	nodetest.Eventually(t, "the leader prunes, a minute after it noticed that it leads", func() error {
-		if clock.advance(10 * time.Second); getSchedule(t, super).LastPrune == nil {
+		if clock.Advance(10 * time.Second); nodetest.GetSchedule(t, super).LastPrune == nil {
 			return errors.New("not yet")
 		}
 		return nil
 	})
 	dir := t.TempDir()
-	spikectl(t, c, "cluster", "settings", "set", "wire_recovery=on")
-	spikectl(t, c, "operator", "recover", "--socket", c.WorkloadSocket(nodetest.RolePath("recover")), "--plaintext", "--out", dir)
+	clitest.Run(t, c, "cluster", "settings", "set", "wire_recovery=on")
+	clitest.Run(t, c, "operator", "recover", "--socket", c.WorkloadSocket(nodetest.RolePath("recover")), "--plaintext", "--out", dir)
 	more := fmt.Sprintf(" --yes --share %s/spike.recovery.1.txt --share %[1]s/spike.recovery.2.txt", dir)
 	followHint(t, c, shown("does not allow the peers to delete", "snapshot", "schedule"), "snapshot prune", "URL", direct+more)
 
 	// The peer may not store objects: a refused snapshot and the doctor both advise a probe.
 	proxy.SetRules(s3server.Rule{Fault: s3server.Denied, Method: "PUT"})
-	put(t, super, "a/b", "x")
+	nodetest.Put(t, super, "a/b", "x")
 	var findings string
 	c.Configure(0, func(cfg *node.Config) { findings = fmt.Sprint(node.Diagnose(t.Context(), *cfg)) })
 	for _, text := range []string{shown("for a bucket", "snapshot", "save"), findings} {

@@ -28,27 +28,6 @@ import (
 
 var ctx = context.Background()
 
-func exactPattern(s string) secret.Pattern  { return secret.Pattern{Kind: secret.Exact, Text: s} }
-func prefixPattern(s string) secret.Pattern { return secret.Pattern{Kind: secret.Prefix, Text: s} }
-
-func put(t *testing.T, c *client.Client, path, value string) types.ChangeResponse {
-	t.Helper()
-	answer, err := c.Put(ctx, path, map[string]string{"value": value}, nil)
-	if err != nil {
-		t.Fatalf("put %s: %v", path, err)
-	}
-	return answer
-}
-
-func get(t *testing.T, c *client.Client, path string) string {
-	t.Helper()
-	values, _, err := c.Get(ctx, path, 0)
-	if err != nil {
-		t.Fatalf("get %s: %v", path, err)
-	}
-	return values["value"]
-}
-
 // Invariant 1: neither values nor names are readable on any disk. The test searches the log,
 // snapshots, audit files and markers for canaries in several encodings.
 func TestNoPlaintextOnDisk(t *testing.T) {
@@ -61,7 +40,7 @@ func TestNoPlaintextOnDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: policyName, SPIFFEID: exactPattern("spiffe://example.org/workload/canaryapp7d1f"), Path: prefixPattern(pattern), Permissions: []string{"read"}}); err != nil {
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: policyName, SPIFFEID: nodetest.ExactPattern("spiffe://example.org/workload/canaryapp7d1f"), Path: nodetest.PrefixPattern(pattern), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
 	su.Get(ctx, path, 0)
@@ -72,7 +51,7 @@ func TestNoPlaintextOnDisk(t *testing.T) {
 	}
 	nodetest.Eventually(t, "a snapshot", func() error {
 		if found, _ := filepath.Glob(filepath.Join(c.DataDir(c.WaitLeader()), "raft", "snapshots", "*", "state.bin")); len(found) == 0 {
-			put(t, su, path, value)
+			nodetest.Put(t, su, path, value)
 			return errors.New("there is none yet")
 		}
 		return nil
@@ -113,7 +92,7 @@ func TestSealedPeersKeepTheQuorum(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	su := c.Client(nodetest.RolePath("superuser"))
-	put(t, su, "a/b", "before")
+	nodetest.Put(t, su, "a/b", "before")
 	for i := range 3 {
 		c.StopKeeper(i)
 	}
@@ -123,7 +102,7 @@ func TestSealedPeersKeepTheQuorum(t *testing.T) {
 	c.Stop(follower)
 	c.Start(follower)
 	c.Stop(other) // the quorum now needs the sealed peer's vote
-	put(t, c.Client(nodetest.RolePath("superuser"), leader), "a/b", "while sealed")
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser"), leader), "a/b", "while sealed")
 	nodetest.Eventually(t, "the sealed peer catches up", func() error {
 		s := c.Node(leader).Status(ctx)
 		for _, p := range s.Peers {
@@ -151,7 +130,7 @@ func TestSealedPeersKeepTheQuorum(t *testing.T) {
 	c.StartKeeper(2)
 	c.Start(other)
 	c.WaitReady()
-	if v := get(t, c.Client(nodetest.RolePath("superuser"), follower), "a/b"); v != "while sealed" {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), follower), "a/b"); v != "while sealed" {
 		t.Fatalf("read %q", v)
 	}
 }
@@ -178,7 +157,7 @@ func TestSlowSealedLeaderTransfersLeadership(t *testing.T) {
 		}
 		return nil
 	})
-	put(t, c.Client(nodetest.RolePath("superuser"), (sealed+1)%3, (sealed+2)%3), "a/b", "x")
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser"), (sealed+1)%3, (sealed+2)%3), "a/b", "x")
 }
 
 // Invariant 3: after random restarts and snapshots under load, all peers have equal hashes at
@@ -255,8 +234,8 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	su := c.Client(nodetest.RolePath("superuser"))
 	const app = "/workload/web"
-	policy := types.Policy{Name: "web", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + app), Path: prefixPattern("web"), Permissions: []string{"read"}}
-	put(t, su, "web/db", "x")
+	policy := types.Policy{Name: "web", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + app), Path: nodetest.PrefixPattern("web"), Permissions: []string{"read"}}
+	nodetest.Put(t, su, "web/db", "x")
 	var readers [3]*client.Client
 	for i := range readers {
 		readers[i] = c.Client(app, i)
@@ -287,7 +266,7 @@ func TestRevocationHoldsOnEveryPeer(t *testing.T) {
 				t.Fatalf("round %d: deleted, but peer %d says %v", round, i+1, err)
 			}
 		}
-		put(t, su, "web/db", "x")
+		nodetest.Put(t, su, "web/db", "x")
 	}
 }
 
@@ -346,8 +325,8 @@ func TestEveryDecisionIsAudited(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	su := c.Client(nodetest.RolePath("superuser"), 1)
-	put(t, su, "a/b", "x")
-	get(t, su, "a/b")
+	nodetest.Put(t, su, "a/b", "x")
+	nodetest.Get(t, su, "a/b")
 	c.Client("/workload/web", 1).Get(ctx, "a/b", 0)
 	dir := filepath.Join(c.DataDir(1), "audit")
 	records := readRecords(t, dir)
@@ -404,9 +383,9 @@ func TestSealedPeerDetectsTruncatedAuditLog(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	peer := (c.WaitLeader() + 1) % 3
 	su := c.Client(nodetest.RolePath("superuser"), peer)
-	put(t, su, "a/b", "x")
+	nodetest.Put(t, su, "a/b", "x")
 	for range 10 {
-		get(t, su, "a/b")
+		nodetest.Get(t, su, "a/b")
 	}
 	anchored := func() (a audit.Anchor) {
 		p := c.Node(c.WaitLeader()).Status(ctx).Peers[peer]
@@ -456,7 +435,7 @@ func TestSealedPeerDetectsTruncatedAuditLog(t *testing.T) {
 func TestSealHoldsOnEveryPeer(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
-	put(t, c.Client(nodetest.RolePath("superuser")), "a/b", "x")
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a/b", "x")
 	var readers []*client.Client
 	for i := range 3 {
 		readers = append(readers, c.Client(nodetest.RolePath("superuser"), i))
@@ -482,7 +461,7 @@ func TestSealHoldsOnEveryPeer(t *testing.T) {
 	}
 	c.WaitReady()
 	for _, r := range readers {
-		if v := get(t, r, "a/b"); v != "x" {
+		if v := nodetest.Get(t, r, "a/b"); v != "x" {
 			t.Errorf("read %q", v)
 		}
 	}
@@ -567,7 +546,7 @@ func TestConcurrentBootstrapsCreateOneRootKey(t *testing.T) {
 	}
 	c.WaitReady()
 	su := c.Client(nodetest.RolePath("superuser"))
-	put(t, su, "a/b", "x")
+	nodetest.Put(t, su, "a/b", "x")
 	if err := c.Client("/spike/bootstrap").Init(ctx, types.InitRequest{}); secret.CodeOf(err) != secret.CodeConflict {
 		t.Fatalf("a second bootstrap: %v", err)
 	}
@@ -575,7 +554,7 @@ func TestConcurrentBootstrapsCreateOneRootKey(t *testing.T) {
 		c.Stop(i)
 		c.Start(i)
 		c.WaitReady()
-		if v := get(t, c.Client(nodetest.RolePath("superuser"), i), "a/b"); v != "x" {
+		if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), i), "a/b"); v != "x" {
 			t.Fatalf("peer %d read %q", i+1, v)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/cluster/membership"
 	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -19,7 +20,7 @@ func awaitLine(t *testing.T, c *nodetest.Cluster, pattern string, args ...string
 	t.Helper()
 	re := regexp.MustCompile(pattern + ".*")
 	nodetest.Eventually(t, pattern, func() error {
-		output, _ := trySpikectl(c, args...)
+		output, _ := clitest.Try(c, args...)
 		if line = re.FindString(output); line == "" {
 			return errors.New(output)
 		}
@@ -50,15 +51,15 @@ func moveAside(t *testing.T, dir string) string {
 func newClusterWithSecret(t *testing.T) *nodetest.Cluster {
 	t.Helper()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.API.DrainGrace = 0 }})
-	put(t, c.Client(nodetest.RolePath("superuser")), "kept", "value")
-	equalHashes(t, c, 0, 1, 2)
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "kept", "value")
+	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
 	return c
 }
 
 func wantSecret(t *testing.T, c *nodetest.Cluster, i int) {
 	t.Helper()
 	c.WaitReady()
-	if v := get(t, c.Client(nodetest.RolePath("superuser"), i), "kept"); v != "value" {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), i), "kept"); v != "value" {
 		t.Fatalf("peer %d reads %q", i+1, v)
 	}
 }
@@ -118,7 +119,7 @@ func TestLongHintAboutTheLastDisk(t *testing.T) {
 	moveAside(t, c.DataDir(0))
 	moveAside(t, c.DataDir(1))
 	last := moveAside(t, c.DataDir(2))
-	startAll(c)
+	nodetest.StartAll(c)
 	c.WaitLeader()
 	stopPeers(c)
 	moveAside(t, c.DataDir(2))
@@ -157,7 +158,7 @@ func TestLongHintAboutADivergedPeer(t *testing.T) {
 		c.Start(i)
 	}
 	c.WaitReady()
-	put(t, c.Client(nodetest.RolePath("superuser"), 0, 1), "later", "of the majority")
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser"), 0, 1), "later", "of the majority")
 	c.Start(2)
 	advice := awaitLine(t, c, "nexus-3 was recovered into a cluster of its own", "status")
 	wantSecret(t, c, 0) // both sides answer, so the operator can compare them
@@ -168,7 +169,7 @@ func TestLongHintAboutADivergedPeer(t *testing.T) {
 	c.Start(2)
 	followRejoin(t, c, advice, 2)
 	wantSecret(t, c, 2)
-	if v := get(t, c.Client(nodetest.RolePath("superuser"), 2), "later"); v != "of the majority" {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), 2), "later"); v != "of the majority" {
 		t.Fatalf("the peer reads %q", v)
 	}
 	nodetest.Eventually(t, "the alarm ends", func() error {
@@ -196,8 +197,8 @@ func TestLongHintAboutARefusedColdStart(t *testing.T) {
 	c.Start(1)
 	advice := awaitLine(t, c, "while any peer has data", "status")
 	c.Start(2)
-	get(t, c.Client(nodetest.RolePath("superuser"), 1), "kept")
-	get(t, c.Client(nodetest.RolePath("superuser"), 2), "kept")
+	nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), 1), "kept")
+	nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), 2), "kept")
 	followRejoin(t, c, advice, 0)
 	wantSecret(t, c, 0)
 }

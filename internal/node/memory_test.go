@@ -7,6 +7,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 )
 
@@ -34,6 +35,6 @@ func TestTooLittleMemoryForTheStateLimit(t *testing.T) {
 			t.Errorf("the doctor calls the memory good: %v", found)
 		}
 	})
-	followHint(t, c, spikectl(t, c, "status"), "cluster settings set", "BYTES", fmt.Sprint(128<<20))
+	followHint(t, c, clitest.Run(t, c, "status"), "cluster settings set", "BYTES", fmt.Sprint(128<<20))
 	awaitAlarm(false)
 }

@@ -1,16 +1,13 @@
 package node_test
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"regexp"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -22,56 +19,18 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-func withMetrics(_ int, c *node.Config) { c.MetricsListen = "127.0.0.1:0" }
-
-// fetch sends a request to peer i's metrics port.
-func fetch(t *testing.T, c *nodetest.Cluster, i int, path string) (status int, body string) {
-	t.Helper()
-	_, metricsCollector := c.Node(i).Addresses()
-	response, err := http.Get("http://" + metricsCollector + path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer response.Body.Close()
-	b, err := io.ReadAll(response.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return response.StatusCode, string(b)
-}
-
-// scrape returns peer i's metrics by name and labels.
-func scrape(t *testing.T, c *nodetest.Cluster, i int) map[string]float64 {
-	t.Helper()
-	status, text := fetch(t, c, i, "/metrics")
-	if status != http.StatusOK {
-		t.Fatalf("status %d: %s", status, text)
-	}
-	samples := map[string]float64{}
-	for lines := bufio.NewScanner(strings.NewReader(text)); lines.Scan(); {
-		if at := strings.LastIndexByte(lines.Text(), ' '); at > 0 && lines.Text()[0] != '#' {
-			v, err := strconv.ParseFloat(lines.Text()[at+1:], 64)
-			if err != nil {
-				t.Fatalf("%q: %v", lines.Text(), err)
-			}
-			samples[lines.Text()[:at]] = v
-		}
-	}
-	return samples
-}
-
 // The documents, the alerts and the dashboard name only existing metrics. The documents name
 // all of them. The names follow Prometheus' conventions.
 func TestMetricsAreDocumented(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(i int, c *node.Config) {
-		withMetrics(i, c)
+		nodetest.WithMetrics(i, c)
 		c.Archive.URL = "file://" + dir + "/a,file://" + dir + "/b"
 	}})
 	var text string
 	nodetest.Eventually(t, "the background has looked", func() error {
-		if _, text = fetch(t, c, 0, "/metrics"); !strings.Contains(text, "spike_keepers_good") || !strings.Contains(text, "spike_raft_failure_tolerance") || !strings.Contains(text, "spike_archive_snapshot") {
+		if _, text = nodetest.FetchFromMetricsPort(t, c, 0, "/metrics"); !strings.Contains(text, "spike_keepers_good") || !strings.Contains(text, "spike_raft_failure_tolerance") || !strings.Contains(text, "spike_archive_snapshot") {
 			return fmt.Errorf("not yet")
 		}
 		return nil
@@ -79,7 +38,7 @@ func TestMetricsAreDocumented(t *testing.T) {
 	if _, _, err := c.Client(nodetest.RolePath("superuser")).Get(context.Background(), "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Fatal(err)
 	}
-	_, text = fetch(t, c, 0, "/metrics")
+	_, text = nodetest.FetchFromMetricsPort(t, c, 0, "/metrics")
 	exist := map[string]bool{}
 	histograms := map[string]bool{}
 	for _, m := range regexp.MustCompile(`(?m)^# TYPE (spike_\w+) (\w+)$`).FindAllStringSubmatch(text, -1) {
@@ -173,13 +132,13 @@ func TestMetricsAreDocumented(t *testing.T) {
 // identities.
 func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: withMetrics})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: nodetest.WithMetrics})
 	ctx := context.Background()
 	leader := c.WaitLeader()
 	i := (leader + 1) % 3
 	su := c.Client(nodetest.RolePath("superuser"), i)
 	const canary = "canary-7f3a"
-	before := scrape(t, c, i)
+	before := nodetest.Scrape(t, c, i)
 	if _, err := su.Put(ctx, canary+"/path", map[string]string{canary: canary}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -205,7 +164,7 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	}
 	response.Body.Close()
 
-	after := scrape(t, c, i)
+	after := nodetest.Scrape(t, c, i)
 	for name, least := range map[string]float64{
 		`spike_api_requests_total{code="200",route="native_write"}`:  1,
 		`spike_api_requests_total{code="200",route="native_policy"}`: 1,
@@ -240,14 +199,14 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	}
 	nodetest.Eventually(t, "the leader says how many may fail, and how the Keepers are", func() error {
 		leader = c.WaitLeader()
-		s := scrape(t, c, leader)
+		s := nodetest.Scrape(t, c, leader)
 		if s["spike_raft_failure_tolerance"] != 1 || s["spike_keepers_good"] != 3 || s["spike_keepers_threshold"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 1 {
 			return fmt.Errorf("tolerance %v, %v Keepers good", s["spike_raft_failure_tolerance"], s["spike_keepers_good"])
 		}
 		return nil
 	})
 	for _, at := range []int{0, 1, 2} {
-		_, text := fetch(t, c, at, "/metrics")
+		_, text := nodetest.FetchFromMetricsPort(t, c, at, "/metrics")
 		for _, hidden := range []string{canary, "spiffe://", "/workload", "superuser", nodetest.TrustDomain} {
 			if bytes.Contains([]byte(text), []byte(hidden)) {
 				t.Errorf("the metrics contain %q", hidden)
@@ -258,7 +217,7 @@ func TestSlowMetricsChangeWithActivity(t *testing.T) {
 	c.Stop((leader + 1) % 3)
 	nodetest.Eventually(t, "the leader notices what is lost", func() error {
 		leader = c.WaitLeader() // leadership may have moved
-		s := scrape(t, c, leader)
+		s := nodetest.Scrape(t, c, leader)
 		if tolerance, ok := s["spike_raft_failure_tolerance"]; !ok || tolerance != 0 || s["spike_keepers_good"] != 2 || s[`spike_keeper_good{keeper="keeper-1"}`] != 0 {
 			return fmt.Errorf("tolerance %v, %v Keepers good", tolerance, s["spike_keepers_good"])
 		}

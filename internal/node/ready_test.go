@@ -58,16 +58,16 @@ func TestReadiness(t *testing.T) {
 func TestSlowProbes(t *testing.T) {
 	t.Parallel()
 	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-		withMetrics(i, cfg)
+		nodetest.WithMetrics(i, cfg)
 		cfg.Audit.FileBytes = 1 // one file per record, so that a missing directory is noticed at once
 	}})
 	probes := func(what string, i, ready int, why string) {
 		t.Helper()
 		nodetest.Eventually(t, what, func() error {
-			if got, said := fetch(t, c, i, "/livez"); got != http.StatusOK || said != "ok\n" {
+			if got, said := nodetest.FetchFromMetricsPort(t, c, i, "/livez"); got != http.StatusOK || said != "ok\n" {
 				t.Fatalf("%s: not alive: %d %s", what, got, said)
 			}
-			if got, said := fetch(t, c, i, "/readyz"); got != ready || said != why+"\n" {
+			if got, said := nodetest.FetchFromMetricsPort(t, c, i, "/readyz"); got != ready || said != why+"\n" {
 				return fmt.Errorf("%d %s", got, said)
 			}
 			return nil
@@ -96,7 +96,7 @@ func TestSlowProbes(t *testing.T) {
 		t.Errorf("without an audit log: %v", err)
 	}
 	probes("without an audit log", 0, http.StatusServiceUnavailable, "not ready: audit log failed")
-	if s := scrape(t, c, 0); s["spike_audit_failed"] != 1 || s["spike_audit_failures_total"] < 1 || s["spike_core_ready"] != 0 {
+	if s := nodetest.Scrape(t, c, 0); s["spike_audit_failed"] != 1 || s["spike_audit_failures_total"] < 1 || s["spike_core_ready"] != 0 {
 		t.Errorf("failed %v, failures %v, ready %v", s["spike_audit_failed"], s["spike_audit_failures_total"], s["spike_core_ready"])
 	}
 	if err := os.Rename(audit+".away", audit); err != nil {
@@ -117,7 +117,7 @@ func TestSlowProbes(t *testing.T) {
 	c.Stop(1)
 	c.Start(1)
 	probes("without Keepers", 1, http.StatusServiceUnavailable, "not ready: sealed")
-	if s := scrape(t, c, 1); s["spike_core_unsealed"] != 0 {
+	if s := nodetest.Scrape(t, c, 1); s["spike_core_unsealed"] != 0 {
 		t.Error("it says that it is unsealed")
 	}
 	// A single peer of three has no leader. A restart would not help.
@@ -129,17 +129,17 @@ func TestSlowProbes(t *testing.T) {
 // A peer whose Raft cannot continue is not alive.
 func TestLivenessEnds(t *testing.T) {
 	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: withMetrics})
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: nodetest.WithMetrics})
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	c.Node(0).ProposeUnknownLevel(ctx)
 	nodetest.Eventually(t, "it is not alive", func() error {
-		if got, said := fetch(t, c, 0, "/livez"); got != http.StatusServiceUnavailable || said != "stands still\n" {
+		if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/livez"); got != http.StatusServiceUnavailable || said != "stands still\n" {
 			return fmt.Errorf("%d %s", got, said)
 		}
 		return nil
 	})
-	if got, said := fetch(t, c, 0, "/readyz"); got != http.StatusServiceUnavailable || said != "not ready: stopped\n" {
+	if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/readyz"); got != http.StatusServiceUnavailable || said != "not ready: stopped\n" {
 		t.Errorf("%d %s", got, said)
 	}
 }

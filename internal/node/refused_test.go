@@ -117,7 +117,7 @@ func TestRefusedWriteIsNeverApplied(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	policy := types.Policy{Name: "p", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/web"), Path: prefixPattern("a"), Permissions: []string{"read"}}
+	policy := types.Policy{Name: "p", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/web"), Path: nodetest.PrefixPattern("a"), Permissions: []string{"read"}}
 	h := newDelayingProxy(t, c.Address(0)[len("https://"):])
 	for name, test := range map[string]struct {
 		ask            func(context.Context, *client.Client) (types.ChangeResponse, error)

@@ -12,7 +12,9 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/secret"
 )
 
 // Open connections end at every TLS port when the authority of their certificate is withdrawn.
@@ -58,5 +60,51 @@ func TestConnectionsCloseWhenTheirCAIsRetired(t *testing.T) {
 	// The cluster goes on with its new identities.
 	if _, err := c.Client(nodetest.RolePath("superuser")).List(t.Context(), types.ListRequest{}); err != nil {
 		t.Error(err)
+	}
+}
+
+// A peer whose identity is from the development authority says so, unless it is told that it
+// belongs to a development cluster.
+func TestDevelopmentAuthorityRaisesAnAlarm(t *testing.T) {
+	t.Parallel()
+	c := nodetest.New(t, nodetest.Options{Peers: 2, Keepers: 1, Configure: func(i int, cfg *node.Config) { cfg.Development = i == 1 }})
+	for i, want := range []bool{true, false} {
+		raised := false
+		for _, a := range c.Node(i).Status(ctx).Peers[i].Alarms {
+			raised = raised || a.Kind == "development-authority"
+		}
+		if raised != want {
+			t.Errorf("peer %d: the alarm is raised: %v", i+1, raised)
+		}
+	}
+}
+
+// The identity of a peer never changes to another that its agent gives it too. Without its own, it
+// sends its clients away and raises an alarm, until it has it again.
+func TestPeerWithoutItsIdentity(t *testing.T) {
+	t.Parallel()
+	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: nodetest.WithMetrics})
+	own := c.Node(0).Status(ctx).Peers[0].ID
+	for _, step := range []struct {
+		entries []string
+		says    string
+	}{
+		{[]string{"/workload/web"}, "not ready: no identity"},
+		{[]string{"/workload/web", "/spike/nexus/" + own}, "ok"},
+	} {
+		if err := c.Authority.SetEntries("/spike/nexus/"+own, step.entries...); err != nil {
+			t.Fatal(err)
+		}
+		nodetest.Eventually(t, step.says, func() error {
+			_, said := nodetest.FetchFromMetricsPort(t, c, 0, "/readyz")
+			alarms := fmt.Sprint(c.Node(0).Status(ctx).Peers[0].Alarms)
+			if said != step.says+"\n" || strings.Contains(alarms, "identity-lost") != (step.says != "ok") {
+				return fmt.Errorf("%s %s", said, alarms)
+			}
+			return nil
+		})
+		if _, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(ctx, "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
+			t.Errorf("with %v: %v", step.entries, err)
+		}
 	}
 }

@@ -22,7 +22,7 @@ func TestRevocationEndsWatches(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	const app = "/workload/web"
-	policy := types.Policy{Name: "web", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + app), Path: prefixPattern("web"), Permissions: []string{"read", "list"}}
+	policy := types.Policy{Name: "web", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + app), Path: nodetest.PrefixPattern("web"), Permissions: []string{"read", "list"}}
 	var su, watchers [3]*client.Client
 	for i := range watchers {
 		su[i], watchers[i] = c.Client(nodetest.RolePath("superuser"), i), c.Client(app, i)
@@ -31,7 +31,7 @@ func TestRevocationEndsWatches(t *testing.T) {
 		if _, err := su[round%3].PutPolicy(ctx, policy); err != nil {
 			t.Fatal(err)
 		}
-		from := put(t, su[0], "web/db", "before").Index
+		from := nodetest.Put(t, su[0], "web/db", "before").Index
 		type result struct {
 			peer   int
 			events []types.Event
@@ -63,7 +63,7 @@ func TestRevocationEndsWatches(t *testing.T) {
 				t.Fatalf("round %d: revoked, but peer %d says %v", round, i+1, err)
 			}
 		}
-		put(t, su[(round+2)%3], "web/db", "after")
+		nodetest.Put(t, su[(round+2)%3], "web/db", "after")
 		for range len(watchers) * len(options) {
 			if r := <-results; secret.CodeOf(r.err) != secret.CodeDenied || len(r.events) > 0 {
 				t.Fatalf("round %d: revoked, but peer %d tells %v, %v", round, r.peer+1, r.events, r.err)

@@ -59,7 +59,7 @@ type Cluster struct {
 type testPeer struct {
 	cfg                     node.Config
 	apiAddress, peerAddress string // addresses, which stay the same after restarts
-	node                    *node.Node
+	node                    *Node
 }
 
 type testKeeper struct {
@@ -196,7 +196,7 @@ func Eventually(t testing.TB, what string, check func() error) {
 		if time.Now().After(deadline) {
 			t.Fatalf("%s: not within %s: %v", what, Timeout, err)
 		}
-		time.Sleep(20 * time.Millisecond) // a poll, not a synchronisation: the deadline above decides
+		time.Sleep(20 * time.Millisecond) // a poll, not a synchronization: the deadline above decides
 	}
 }
 
@@ -209,14 +209,17 @@ func (c *Cluster) Start(i int) {
 }
 
 // TryStart starts peer i, and returns the error if that fails.
-func (c *Cluster) TryStart(i int) (err error) {
+func (c *Cluster) TryStart(i int) error {
 	c.T.Helper()
 	p := c.peers[i]
 	if p.cfg.API.Listener == nil {
 		p.cfg.API.Listener, p.cfg.Cluster.Listener = Listen(c.T, p.apiAddress), Listen(c.T, p.peerAddress)
 	}
-	p.node, err = node.Start(context.Background(), p.cfg, c.log.With("peer", p.cfg.ID))
-	if err != nil {
+	started, err := node.Start(context.Background(), p.cfg, c.log.With("peer", p.cfg.ID))
+	if err == nil {
+		p.node = &Node{Node: started, parts: started.Parts()}
+	} else {
+		p.node = nil
 		p.cfg.API.Listener.Close()
 		p.cfg.Cluster.Listener.Close()
 	}
@@ -240,7 +243,7 @@ func (c *Cluster) Stop(i int) {
 }
 
 // Node returns peer i, or nil while it is stopped.
-func (c *Cluster) Node(i int) *node.Node { return c.peers[i].node }
+func (c *Cluster) Node(i int) *Node { return c.peers[i].node }
 
 // DataDir returns the data directory of peer i.
 func (c *Cluster) DataDir(i int) string { return c.peers[i].cfg.DataDir }

@@ -1,7 +1,8 @@
-package node_test
+package backup_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -17,14 +18,7 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-func openArchive(t *testing.T, dir string) *snapshot.Archive {
-	t.Helper()
-	a, err := backup.OpenArchive(ctx, "file://"+dir, t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
-	return a
-}
+var ctx = context.Background()
 
 // waitShipped waits until the archive has everything that any peer has applied, and returns an
 // index that restores it. The peers may be further by then, because they write entries of their own.
@@ -61,21 +55,21 @@ func TestRestoreFromArchive(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive.URL, cfg.Archive.SnapshotInterval = "file://"+dir, 2*time.Second
 	}})
-	a := openArchive(t, dir)
+	a := nodetest.OpenArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 30 {
-		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("first ", i))
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("first ", i))
 	}
 	waitShipped(t, c, a)
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
 	for i := range 20 {
-		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("second ", i))
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("second ", i))
 	}
 	if _, err := super.Purge(ctx, "a/25"); err != nil {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
-	shares := exportRecoveryShares(t, c)
+	shares := nodetest.ExportRecoveryShares(t, c)
 	nodetest.Eventually(t, "what is stored is under the new key, so that nothing changes any more", func() error {
 		keys, err := super.Keys(ctx)
 		if err != nil {
@@ -110,7 +104,7 @@ func TestRestoreFromArchive(t *testing.T) {
 	wrong.Share = bytes.Clone(wrong.Share)
 	wrong.Share[0] ^= 1
 	restoring.Shares = []types.SubmitShareRequest{shares[0], wrong}
-	if _, _, err := node.Restore(ctx, restoring); errorReason(err) != "share_wrong" {
+	if _, _, err := node.Restore(ctx, restoring); nodetest.ErrorReason(err) != "share_wrong" {
 		t.Fatalf("a wrong share: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(c.DataDir(0), "raft")); !errors.Is(err, os.ErrNotExist) {
@@ -140,7 +134,7 @@ func TestRestoreFromArchive(t *testing.T) {
 	for _, s := range shares[1:] {
 		nodetest.Eventually(t, "the share is taken", func() error {
 			_, err := keeper.Restore(ctx, s)
-			if r := errorReason(err); r == "share_given_already" || r == "not_sealed" {
+			if r := nodetest.ErrorReason(err); r == "share_given_already" || r == "not_sealed" {
 				return nil
 			}
 			return err
@@ -163,12 +157,12 @@ func TestRestoreFromArchive(t *testing.T) {
 				if _, _, err := cl.Get(ctx, "a/25", 0); err == nil {
 					t.Error("what was purged is back")
 				}
-			} else if v := get(t, cl, fmt.Sprintf("a/%d", n)); v != want {
+			} else if v := nodetest.Get(t, cl, fmt.Sprintf("a/%d", n)); v != want {
 				t.Errorf("a/%d is %q, want %q", n, v, want)
 			}
 		}
 	}
-	put(t, first, "a/25", "anew")
+	nodetest.Put(t, first, "a/25", "anew")
 	waitShipped(t, c, a)
 	list, err := a.List(ctx, [16]byte{})
 	if err != nil || snapshot.NewestIncarnation(list) != incarnation {

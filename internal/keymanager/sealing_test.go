@@ -1,4 +1,4 @@
-package node_test
+package keymanager_test
 
 import (
 	"context"
@@ -35,7 +35,7 @@ func TestSealOutlastsRestarts(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	super := c.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a/b", "x")
+	nodetest.Put(t, super, "a/b", "x")
 	var each []*client.Client
 	for i := range 3 {
 		each = append(each, c.Client(nodetest.RolePath("superuser"), i))
@@ -64,7 +64,7 @@ func TestSealOutlastsRestarts(t *testing.T) {
 		wantSealedError(t, each[i])
 	}
 	share := types.SubmitShareRequest{Index: 1, Share: make([]byte, 32)}
-	if _, err := c.Client(nodetest.RolePath("restore")).Restore(ctx, share); errorReason(err) != "operator_sealed" {
+	if _, err := c.Client(nodetest.RolePath("restore")).Restore(ctx, share); nodetest.ErrorReason(err) != "operator_sealed" {
 		t.Error("a recovery share at a sealed cluster:", err)
 	}
 	if err := super.Unseal(ctx, ""); err != nil {
@@ -72,7 +72,7 @@ func TestSealOutlastsRestarts(t *testing.T) {
 	}
 	c.WaitReady()
 	for _, cl := range each {
-		if v := get(t, cl, "a/b"); v != "x" {
+		if v := nodetest.Get(t, cl, "a/b"); v != "x" {
 			t.Errorf("read %q", v)
 		}
 	}
@@ -84,7 +84,7 @@ func TestSealOfOnePeer(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	super := c.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a/b", "x")
+	nodetest.Put(t, super, "a/b", "x")
 	leader := c.WaitLeader()
 	id := c.Node(leader).Health().Peer
 	alone := c.Client(nodetest.RolePath("superuser"), leader)
@@ -108,7 +108,7 @@ func TestSealOfOnePeer(t *testing.T) {
 		}
 	}
 	rest := c.Client(nodetest.RolePath("superuser"), others...)
-	put(t, rest, "a/c", "y")
+	nodetest.Put(t, rest, "a/c", "y")
 
 	c.Stop(leader)
 	c.Start(leader)
@@ -128,7 +128,7 @@ func TestSealOfOnePeer(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.WaitReady()
-	if v := get(t, alone, "a/c"); v != "y" {
+	if v := nodetest.Get(t, alone, "a/c"); v != "y" {
 		t.Errorf("read %q", v)
 	}
 }
@@ -138,7 +138,7 @@ func TestPeerSealRacesWithUnseal(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	super := c.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a/b", "x")
+	nodetest.Put(t, super, "a/b", "x")
 	id := c.Node(0).Health().Peer
 	for range 30 {
 		if err := super.Unseal(ctx, id); err != nil {
@@ -156,17 +156,9 @@ func TestPeerSealRacesWithUnseal(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.WaitReady()
-	if v := get(t, super, "a/b"); v != "x" {
+	if v := nodetest.Get(t, super, "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
-}
-
-func errorReason(err error) string {
-	var e *secret.Error
-	if errors.As(err, &e) {
-		return e.Reason
-	}
-	return ""
 }
 
 // Keys in flight to a peer when it was sealed individually do not stay in its memory.

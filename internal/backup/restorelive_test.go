@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"context"
@@ -24,33 +24,14 @@ func newArchivingCluster(t *testing.T) (*nodetest.Cluster, *snapshot.Archive, *c
 		cfg.Archive.URL, cfg.Archive.SnapshotInterval = "file://"+dir, 2*time.Second
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
-	rotate(t, super, "audit-path") // succeeds once the level has risen
-	return c, openArchive(t, dir), super
+	nodetest.RotateKeys(t, super, "audit-path") // succeeds once the level has risen
+	return c, nodetest.OpenArchive(t, dir), super
 }
 
 // dataHash returns the hash of the secrets and policies at peer i, with every acknowledged write.
 func dataHash(t *testing.T, c *nodetest.Cluster, i int) [32]byte {
 	t.Helper()
-	return equalHashes(t, c, i)
-}
-
-// equalHashes waits until the peers have the same state at the same index.
-func equalHashes(t *testing.T, c *nodetest.Cluster, peers ...int) (data [32]byte) {
-	t.Helper()
-	nodetest.Eventually(t, "equal hashes", func() error {
-		all, first, err := c.Node(peers[0]).Hashes(ctx)
-		if err != nil {
-			return err
-		}
-		for _, i := range peers[1:] {
-			if other, _, err := c.Node(i).Hashes(ctx); other != all {
-				return fmt.Errorf("peer %d differs: %v", i+1, err)
-			}
-		}
-		data = first
-		return nil
-	})
-	return data
+	return nodetest.WaitEqualHashes(t, c, i)
 }
 
 // A state from the archive replaces the current one on all peers at once. Later changes are
@@ -59,16 +40,16 @@ func TestRestoreLive(t *testing.T) {
 	t.Parallel()
 	c, a, super := newArchivingCluster(t)
 	for i := range 20 {
-		put(t, super, fmt.Sprintf("a/%d", i), "first")
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), "first")
 	}
-	if _, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: prefixPattern("a/"), Permissions: []string{"read"}}); err != nil {
+	if _, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: nodetest.PrefixPattern("a/"), Permissions: []string{"read"}}); err != nil {
 		t.Fatal(err)
 	}
 	then := waitShipped(t, c, a)
 	for i := range 10 {
-		put(t, super, fmt.Sprintf("a/%d", i), "second")
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), "second")
 	}
-	put(t, super, "b", "new")
+	nodetest.Put(t, super, "b", "new")
 	if _, err := super.Purge(ctx, "a/15"); err != nil {
 		t.Fatal(err)
 	}
@@ -87,12 +68,12 @@ func TestRestoreLive(t *testing.T) {
 		plan.PolicyChanges != (types.RecordChanges{Added: 1}) || plan.LiveIndex <= then || plan.NewestChange == nil || plan.RestoredAt != 0 {
 		t.Fatalf("%+v", plan)
 	}
-	if v := get(t, super, "b"); v != "new" {
+	if v := nodetest.Get(t, super, "b"); v != "new" {
 		t.Fatal("a plan changed something")
 	}
 	wrong := []byte(plan.Code)
 	wrong[len(wrong)-1] ^= 1
-	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)}, nil); errorReason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: string(wrong)}, nil); nodetest.ErrorReason(err) != "plan_outdated" && secret.CodeOf(err) != secret.CodeInvalid {
 		t.Fatalf("a wrong code: %v", err)
 	}
 	admin := c.Client(nodetest.RolePath("admin"))
@@ -119,7 +100,7 @@ func TestRestoreLive(t *testing.T) {
 	for i := range 3 {
 		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for n := range 20 {
-			if v := get(t, cl, fmt.Sprintf("a/%d", n)); v != "first" {
+			if v := nodetest.Get(t, cl, fmt.Sprintf("a/%d", n)); v != "first" {
 				t.Errorf("a/%d through peer %d: %s", n, i+1, v)
 			}
 		}
@@ -133,7 +114,7 @@ func TestRestoreLive(t *testing.T) {
 			t.Errorf("peer %d cannot open %d records", i+1, d)
 		}
 	}
-	data := equalHashes(t, c, 0, 1, 2)
+	data := nodetest.WaitEqualHashes(t, c, 0, 1, 2)
 	if fmt.Sprintf("%x", data) != plan.DataHash {
 		t.Error("the data hash is not that of the archive")
 	}
@@ -141,8 +122,8 @@ func TestRestoreLive(t *testing.T) {
 	if err != nil || again.RestoredAt != done.RestoredAt {
 		t.Errorf("the same code again: %+v, %v", again, err)
 	}
-	put(t, super, "a/1", "third")
-	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil || get(t, super, "a/1") != "third" {
+	nodetest.Put(t, super, "a/1", "third")
+	if _, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil); err != nil || nodetest.Get(t, super, "a/1") != "third" {
 		t.Errorf("it was done again: %v", err)
 	}
 }
@@ -155,10 +136,10 @@ func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir }})
 	super := c.Client(nodetest.RolePath("superuser"))
-	rotate(t, super, "audit-path")
-	put(t, super, "a", "first")
-	then := waitShipped(t, c, openArchive(t, dir))
-	put(t, super, "a", "second")
+	nodetest.RotateKeys(t, super, "audit-path")
+	nodetest.Put(t, super, "a", "first")
+	then := waitShipped(t, c, nodetest.OpenArchive(t, dir))
+	nodetest.Put(t, super, "a", "second")
 	plan, err := c.Node(0).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
@@ -174,7 +155,7 @@ func TestSlowRestoreLiveIsIdempotentPerPlanCode(t *testing.T) {
 	if err != nil || first.RestoredAt == 0 || second.RestoredAt != first.RestoredAt {
 		t.Fatalf("done at %d, and the other peer says %d, %v", first.RestoredAt, second.RestoredAt, err)
 	}
-	if v := get(t, super, "a"); v != "first" {
+	if v := nodetest.Get(t, super, "a"); v != "first" {
 		t.Error(v)
 	}
 }
@@ -214,8 +195,8 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 	case err := <-planned:
 		t.Fatalf("it ended without a list: %v", err)
 	}
-	rotate(t, super, "archive")
-	put(t, super, "a", "x")
+	nodetest.RotateKeys(t, super, "archive")
+	nodetest.Put(t, super, "a", "x")
 	waitShipped(t, c, archive)
 	release()
 	if err := <-planned; err != nil {
@@ -226,37 +207,37 @@ func TestSlowRestorePlanDuringARotation(t *testing.T) {
 // A restore would seal a peer that lacks the new root key. So it is refused while that peer serves.
 func TestSlowRestoreAfterAnUnfinishedRekey(t *testing.T) {
 	t.Parallel()
-	var gates []*blockingProxy
-	dir, gating := t.TempDir(), withKeeperProxies(t, 2, &gates)
+	var proxies []*nodetest.KeeperProxy
+	dir, gating := t.TempDir(), nodetest.WithKeeperProxies(t, 2, &proxies)
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 		gating(i, cfg)
 		cfg.Archive.URL = "file://" + dir
 	}})
 	super := c.Client(nodetest.RolePath("superuser"), 0)
-	put(t, super, "a", "first")
-	waitShipped(t, c, openArchive(t, dir))
+	nodetest.Put(t, super, "a", "first")
+	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	put(t, super, "a", "second")
-	for _, g := range gates {
-		g.close(true)
+	nodetest.Put(t, super, "a", "second")
+	for _, g := range proxies {
+		g.SetCut(true)
 	}
 	if err := super.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	confirm := types.RestoreArchiveRequest{Confirm: plan.Code}
-	if _, err := super.RestoreArchive(ctx, confirm, nil); errorReason(err) != "rekey_unfinished" {
+	if _, err := super.RestoreArchive(ctx, confirm, nil); nodetest.ErrorReason(err) != "rekey_unfinished" {
 		t.Fatal(err)
 	}
-	if v := get(t, c.Client(nodetest.RolePath("superuser"), 2), "a"); v != "second" {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), 2), "a"); v != "second" {
 		t.Fatal(v)
 	}
 	if err := super.Seal(ctx, "nexus-3"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := super.RestoreArchive(ctx, confirm, nil); err != nil || get(t, super, "a") != "first" {
+	if _, err := super.RestoreArchive(ctx, confirm, nil); err != nil || nodetest.Get(t, super, "a") != "first" {
 		t.Error(err)
 	}
 }

@@ -1,4 +1,4 @@
-package node_test
+package keymanager_test
 
 import (
 	"errors"
@@ -10,45 +10,10 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/types"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
 )
-
-// rotate rotates keys. It waits until the cluster's level permits that.
-func rotate(t *testing.T, cl *client.Client, purposes ...string) {
-	t.Helper()
-	nodetest.Eventually(t, "a rotation", func() error { return cl.RotateKeys(ctx, purposes...) })
-}
-
-// keyEpochs returns the statuses of the keys for a purpose, newest first.
-func keyEpochs(t *testing.T, cl *client.Client, purpose string) (list []string, answer types.KeysResponse) {
-	t.Helper()
-	answer, err := cl.Keys(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, e := range answer.Epochs {
-		if e.Purpose == purpose {
-			list = append(list, e.Status)
-		}
-	}
-	return list, answer
-}
-
-// waitKeysArchived waits until no record is under a retired key and that key is archived.
-func waitKeysArchived(t *testing.T, cl *client.Client, rotations int) {
-	t.Helper()
-	nodetest.Eventually(t, "retired keys are archived", func() error {
-		list, answer := keyEpochs(t, cl, "data")
-		want := "current" + strings.Repeat(" archived", rotations)
-		if got := strings.Join(list, " "); got != want || answer.Stale != 0 {
-			return fmt.Errorf("%s, %d of %d stale", got, answer.Stale, answer.Records)
-		}
-		return nil
-	})
-}
 
 // Rotations under load, each followed by the loss of the leader during the re-encryption. No
 // request fails and no record is damaged. In the end, all records are under the newest key.
@@ -142,7 +107,7 @@ func TestLongRotationUnderLoad(t *testing.T) {
 	}
 	const rotations = 3
 	for r := range rotations {
-		rotate(t, c.Client(nodetest.RolePath("superuser"), r%3)) // through each peer, leader or not
+		nodetest.RotateKeys(t, c.Client(nodetest.RolePath("superuser"), r%3)) // through each peer, leader or not
 		leader := c.WaitLeader()
 		unharmed(leader)
 		c.Stop(leader)
@@ -157,16 +122,16 @@ func TestLongRotationUnderLoad(t *testing.T) {
 		lag(leader)
 		c.WaitReady()
 	}
-	waitKeysArchived(t, su, rotations)
+	nodetest.WaitKeysArchived(t, su, rotations)
 	close(stop)
 	load.Wait()
 	for i := range 3 {
 		unharmed(i)
 	}
-	if list, _ := keyEpochs(t, su, "cipher"); strings.Join(list, " ") != "current retired retired retired" {
+	if list, _ := nodetest.KeyEpochs(t, su, "cipher"); strings.Join(list, " ") != "current retired retired retired" {
 		t.Error("cipher keys: ", list)
 	}
-	if list, _ := keyEpochs(t, su, "path"); len(list) != 1 {
+	if list, _ := nodetest.KeyEpochs(t, su, "path"); len(list) != 1 {
 		t.Error("path keys: ", list)
 	}
 
@@ -210,8 +175,8 @@ func TestSlowRotationWhileAPeerIsAway(t *testing.T) {
 	}
 	away := (c.WaitLeader() + 1) % 3
 	c.Stop(away)
-	rotate(t, su, "data")
-	waitKeysArchived(t, su, 1)
+	nodetest.RotateKeys(t, su, "data")
+	nodetest.WaitKeysArchived(t, su, 1)
 	if _, err := su.Put(ctx, "b", map[string]string{"v": "2"}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -252,7 +217,7 @@ func TestRotationByAge(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Keys.MaxAge = time.Hour }})
 	su := c.Client(nodetest.RolePath("superuser"))
-	list, _ := keyEpochs(t, su, "data")
+	list, _ := nodetest.KeyEpochs(t, su, "data")
 	if len(list) != 1 {
 		t.Fatal("new keys were rotated")
 	}
@@ -263,7 +228,7 @@ func TestRotationByAge(t *testing.T) {
 		}
 		return node.RotateByAge(time.Now().Add(2 * time.Hour))
 	})
-	waitKeysArchived(t, su, 1)
+	nodetest.WaitKeysArchived(t, su, 1)
 }
 
 // Custom metadata is under the data key, and moves to the new one.
@@ -275,9 +240,9 @@ func TestRotationCoversCustomMetadata(t *testing.T) {
 	if _, err := su.PutMetadata(ctx, request); err != nil {
 		t.Fatal(err)
 	}
-	rotate(t, su, "data")
-	waitKeysArchived(t, su, 1)
-	if _, keys := keyEpochs(t, su, "data"); keys.Records != 1 {
+	nodetest.RotateKeys(t, su, "data")
+	nodetest.WaitKeysArchived(t, su, 1)
+	if _, keys := nodetest.KeyEpochs(t, su, "data"); keys.Records != 1 {
 		t.Errorf("%d records are under the data key, want 1", keys.Records)
 	}
 	if m, err := su.Metadata(ctx, "a"); err != nil || m.Custom["owner"] != "team" {

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"encoding/json"
@@ -49,7 +49,7 @@ func TestGoldenArchive(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := openArchive(t, absolute)
+	a := nodetest.OpenArchive(t, absolute)
 	for _, s := range want.States {
 		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: (want.Shares), Index: s.Index})
 		if err != nil {
@@ -71,7 +71,7 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	}
 	work := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + work }})
-	a := openArchive(t, work)
+	a := nodetest.OpenArchive(t, work)
 	super := c.Client(nodetest.RolePath("superuser"))
 	var want golden
 	note := func() {
@@ -80,9 +80,9 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	}
 	note()
 	for i := range 12 {
-		put(t, super, fmt.Sprintf("a/%d", i%8), fmt.Sprint("value ", i))
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i%8), fmt.Sprint("value ", i))
 	}
-	_, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: prefixPattern("a"), Permissions: []string{"read"}})
+	_, err := super.PutPolicy(ctx, types.Policy{Name: "readers", SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a"), Path: nodetest.PrefixPattern("a"), Permissions: []string{"read"}})
 	must(err)
 	note()
 	_, err = super.Delete(ctx, "a/1")
@@ -90,13 +90,13 @@ func writeGoldenArchive(t *testing.T, dir string) {
 	_, err = super.Purge(ctx, "a/2")
 	must(err)
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
-	put(t, super, "a/3", "after the rotation")
+	nodetest.Put(t, super, "a/3", "after the rotation")
 	note()
 	must(super.Rekey(ctx, types.RekeyRequest{}))
-	waitRekeyFinished(t, c, super)
-	put(t, super, "a/4", "after the rekey")
+	nodetest.WaitRekeyFinished(t, c, super)
+	nodetest.Put(t, super, "a/4", "after the rekey")
 	note()
-	want.Shares = exportRecoveryShares(t, c)[:2]
+	want.Shares = nodetest.ExportRecoveryShares(t, c)[:2]
 	for i, s := range want.States {
 		report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: (want.Shares), Index: s.Index})
 		must(err)

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"fmt"
@@ -68,7 +68,7 @@ func TestSlowSecretValuesRoundTrip(t *testing.T) {
 	}
 	check("written")
 	then := waitShipped(t, c, a)
-	rotate(t, super, "data")
+	nodetest.RotateKeys(t, super, "data")
 	nodetest.Eventually(t, "no key is retired", func() error { return checkNoRetiredKeys(super) })
 	check("rotated")
 	for i := range 3 {

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"context"
@@ -38,12 +38,6 @@ func loseDisks(t *testing.T, c *nodetest.Cluster) {
 			t.Fatal(err)
 		}
 		c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatest = true })
-	}
-}
-
-func startAll(c *nodetest.Cluster) {
-	for i := range 3 {
-		c.Start(i)
 	}
 }
 
@@ -102,19 +96,19 @@ func TestSlowColdStart(t *testing.T) {
 	c := newShippingCluster(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 20 {
-		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("value ", i))
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("value ", i))
 	}
-	waitShipped(t, c, openArchive(t, dir))
+	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	before := dataHash(t, c, 0)
 	for round := range 2 {
 		loseDisks(t, c)
-		startAll(c)
+		nodetest.StartAll(c)
 		waitAllPeersInSync(t, c)
 		if data := dataHash(t, c, 2); data != before {
 			t.Fatal("another state was restored")
 		}
-		put(t, c.Client(nodetest.RolePath("superuser")), "afterwards", fmt.Sprint(round))
-		waitShipped(t, c, openArchive(t, dir))
+		nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "afterwards", fmt.Sprint(round))
+		waitShipped(t, c, nodetest.OpenArchive(t, dir))
 		before = dataHash(t, c, 0)
 	}
 }
@@ -128,16 +122,16 @@ func TestSlowColdStartWithShares(t *testing.T) {
 	c := newShippingCluster(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 5 {
-		put(t, super, fmt.Sprintf("a/%d", i), "early")
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), "early")
 	}
-	shares := exportRecoveryShares(t, c)
-	waitShipped(t, c, openArchive(t, dir))
+	shares := nodetest.ExportRecoveryShares(t, c)
+	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	early := t.TempDir()
 	copyTo(t, early, dir)
 	for i := range 5 {
-		put(t, super, fmt.Sprintf("late/%d", i), "late")
+		nodetest.Put(t, super, fmt.Sprintf("late/%d", i), "late")
 	}
-	waitShipped(t, c, openArchive(t, dir))
+	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	copyTo(t, late, dir)
 	loseDisks(t, c)
 	for i := range 3 {
@@ -145,14 +139,14 @@ func TestSlowColdStartWithShares(t *testing.T) {
 		c.StartKeeper(i)
 		c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL = "file://" + early })
 	}
-	startAll(c)
+	nodetest.StartAll(c)
 	wantColdStartError(t, c, 0, "the Keepers do not have enough shares", "2 recovery shares to this peer, nexus-1", "(0 given)")
 	wantColdStartError(t, c, 1, "waiting for nexus-1")
 	keeper := c.Client(nodetest.RolePath("restore"), 0)
 	wrong := shares[0]
 	wrong.Share = append([]byte(nil), wrong.Share...)
 	wrong.Share[0] ^= 1
-	if _, err := keeper.Restore(ctx, wrong); errorReason(err) != "share_wrong" {
+	if _, err := keeper.Restore(ctx, wrong); nodetest.ErrorReason(err) != "share_wrong" {
 		t.Errorf("a wrong share: %v", err)
 	}
 	if p, err := keeper.Restore(ctx, shares[0]); err != nil || p.Collected != 1 || p.Remaining != 1 {
@@ -167,15 +161,15 @@ func TestSlowColdStartWithShares(t *testing.T) {
 	if _, _, err := super.Get(ctx, "late/0", 0); secret.CodeOf(err) != secret.CodeNotFound {
 		t.Errorf("what is not in the archive: %v", err)
 	}
-	put(t, super, "after", "after")
-	waitShipped(t, c, openArchive(t, early))
+	nodetest.Put(t, super, "after", "after")
+	waitShipped(t, c, nodetest.OpenArchive(t, early))
 
 	copyTo(t, early, late) // the previous leader was still running somewhere
 	loseDisks(t, c)        // the Keepers have shares again
-	startAll(c)
+	nodetest.StartAll(c)
 	waitAllPeersInSync(t, c)
 	super = c.Client(nodetest.RolePath("superuser"))
-	if got := get(t, super, "after"); got != "after" {
+	if got := nodetest.Get(t, super, "after"); got != "after" {
 		t.Errorf("%q", got)
 	}
 	if _, _, err := super.Get(ctx, "late/0", 0); secret.CodeOf(err) != secret.CodeNotFound {
@@ -190,9 +184,9 @@ func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	one := newShippingCluster(t, dir)
-	put(t, one.Client(nodetest.RolePath("superuser")), "a", "1")
-	shares := exportRecoveryShares(t, one)
-	waitShipped(t, one, openArchive(t, dir))
+	nodetest.Put(t, one.Client(nodetest.RolePath("superuser")), "a", "1")
+	shares := nodetest.ExportRecoveryShares(t, one)
+	waitShipped(t, one, nodetest.OpenArchive(t, dir))
 	loseDisks(t, one)
 	two := nodetest.New(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive.URL, cfg.Archive.RestoreLatest = "file://"+dir, true
@@ -215,7 +209,7 @@ func TestSlowColdStartOfTwoPeerGroups(t *testing.T) {
 	if _, err := keeper.Restore(ctx, shares[0]); err != nil {
 		t.Fatal(err)
 	}
-	startAll(one)
+	nodetest.StartAll(one)
 	if _, err := keeper.Restore(ctx, shares[1]); err != nil && secret.CodeOf(err) != secret.CodeUnavailable { // it may know by now that it is too late
 		t.Fatal(err)
 	}
@@ -269,12 +263,12 @@ func TestSlowColdStartRefuses(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()
 	c := newShippingCluster(t, root)
-	put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
-	waitShipped(t, c, openArchive(t, root))
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
+	waitShipped(t, c, nodetest.OpenArchive(t, root))
 	id := listArchive(t, root)[0].Cluster
 	claim := func(dir string, incarnation uint64, nonce byte, peers ...string) {
 		t.Helper()
-		if err := openArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-9", Peers: peers, When: time.Now()}); err != nil {
+		if err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{nonce}, By: "nexus-9", Peers: peers, When: time.Now()}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -294,7 +288,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		}, []string{"belongs to the peers"}},
 		{"two clusters", func(dir string) {
 			copyTo(t, dir, root)
-			if _, err := openArchive(t, dir).PutKeyring(ctx, snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, forgingCipher{}, []byte("x")); err != nil {
+			if _, err := nodetest.OpenArchive(t, dir).PutKeyring(ctx, snapshot.Header{Cluster: [16]byte{9}, Incarnation: 1, Peer: "x"}, forgingCipher{}, []byte("x")); err != nil {
 				t.Fatal(err)
 			}
 		}, []string{"more than one cluster"}},
@@ -323,7 +317,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 				c.Configure(i, func(cfg *node.Config) { cfg.Archive.URL = "file://" + at })
 			}
 			before := len(listArchive(t, at))
-			startAll(c)
+			nodetest.StartAll(c)
 			wantColdStartError(t, c, 0, test.words...)
 			for i := range 3 {
 				if h := c.Node(i).Health(); h.Formed || !h.Sealed {
@@ -341,7 +335,7 @@ func TestSlowColdStartRefuses(t *testing.T) {
 		for i := range 3 {
 			c.Configure(i, func(cfg *node.Config) { cfg.Archive.RestoreLatest, cfg.Archive.URL = false, "file://"+root })
 		}
-		startAll(c)
+		nodetest.StartAll(c)
 		c.WaitLeader()
 		if c.Node(0).Health().Initialized {
 			t.Error("it is the previous cluster")
@@ -355,11 +349,11 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := newShippingCluster(t, dir)
-	put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
-	waitShipped(t, c, openArchive(t, dir))
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a", "1")
+	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	id, others := listArchive(t, dir)[0].Cluster, t.TempDir()
 	h := snapshot.Header{Cluster: id, Incarnation: 2, Last: 1 << 33, Term: 9, Level: 1, Peer: "nexus-9", Created: time.Now()}
-	if _, _, err := openArchive(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(), func(io.Writer) error { return nil }, nil); err != nil {
+	if _, _, err := nodetest.OpenArchive(t, others).PutSnapshot(ctx, h, c.Node(0).Cipher(), func(io.Writer) error { return nil }, nil); err != nil {
 		t.Fatal(err)
 	}
 	loseDisks(t, c)
@@ -368,11 +362,11 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	if err := os.WriteFile(second, nil, 0o600); err != nil { // so that nothing can be stored below it
 		t.Fatal(err)
 	}
-	startAll(c)
+	nodetest.StartAll(c)
 	wantColdStartError(t, c, 0, "failed to claim incarnation 2")
 	claim := func(incarnation uint64) {
 		t.Helper()
-		err := openArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
+		err := nodetest.OpenArchive(t, dir).Claim(ctx, snapshot.IncarnationClaim{Cluster: id, Incarnation: incarnation, Nonce: [32]byte{1}, By: "nexus-9", Peers: []string{"nexus-9=there:1"}, When: time.Now()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -388,7 +382,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	}
 	copyTo(t, dir, others)
 	claim(2)
-	startAll(c)
+	nodetest.StartAll(c)
 	wantColdStartError(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 began", "another, empty --data-dir")
 	for i := range 3 {
 		if h := c.Node(i).Health(); h.Formed || c.Node(i).HasKeys() {
@@ -399,7 +393,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 
 func listArchive(t *testing.T, dir string) []snapshot.ObjectInfo {
 	t.Helper()
-	list, err := openArchive(t, dir).List(ctx, [16]byte{})
+	list, err := nodetest.OpenArchive(t, dir).List(ctx, [16]byte{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"errors"
@@ -10,6 +10,7 @@ import (
 
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/internal/backup"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
 )
@@ -27,18 +28,18 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		}
 	}
 	for _, path := range []string{"a/purged", "a/purged-too", "a/changed", "a/same", "a/revoked", "b/changed"} {
-		put(t, super, path, "old")
+		nodetest.Put(t, super, path, "old")
 	}
-	put(t, super, "a/revoked", "leaked")
+	nodetest.Put(t, super, "a/revoked", "leaked")
 	must(super.Delete(ctx, "a/revoked"))
-	must(super.PutPolicy(ctx, types.Policy{Name: "revoked", Path: prefixPattern("a/"), Permissions: []string{"read"},
-		SPIFFEID: exactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a")}))
+	must(super.PutPolicy(ctx, types.Policy{Name: "revoked", Path: nodetest.PrefixPattern("a/"), Permissions: []string{"read"},
+		SPIFFEID: nodetest.ExactPattern("spiffe://" + nodetest.TrustDomain + "/workload/a")}))
 	then := saveIndex(t, super)
 	for _, path := range []string{"a/purged", "a/purged-too", "a/revoked"} {
 		must(super.Purge(ctx, path))
 	}
 	for _, path := range []string{"a/changed", "a/new", "b/changed"} {
-		put(t, super, path, "new")
+		nodetest.Put(t, super, path, "new")
 	}
 	must(super.DeletePolicy(ctx, "revoked"))
 	restore := func(only *types.Selection, code string) (types.RestorePlan, error) {
@@ -59,7 +60,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 		t.Fatalf("%+v, %v", plan, err)
 	}
 	for _, other := range []*types.Selection{nil, below} {
-		if _, err := restore(other, plan.Code); errorReason(err) != "plan_outdated" {
+		if _, err := restore(other, plan.Code); nodetest.ErrorReason(err) != "plan_outdated" {
 			t.Fatalf("the code for one secret confirmed %+v: %v", other, err)
 		}
 	}
@@ -71,21 +72,21 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 	// Each change to a selected secret outdates the code, whether or not the plan writes that secret.
 	for what, change := range map[string]func(){
-		"a write to an unchanged secret": func() { put(t, super, "a/same", "after the plan") },
-		"a write to a changed secret":    func() { put(t, super, "a/changed", "after the plan") },
+		"a write to an unchanged secret": func() { nodetest.Put(t, super, "a/same", "after the plan") },
+		"a write to a changed secret":    func() { nodetest.Put(t, super, "a/changed", "after the plan") },
 		"a deletion":                     func() { must(super.Delete(ctx, "a/purged")) },
 	} {
 		change()
-		if _, err := restore(below, plan.Code); errorReason(err) != "plan_outdated" {
+		if _, err := restore(below, plan.Code); nodetest.ErrorReason(err) != "plan_outdated" {
 			t.Fatalf("confirmed after %s: %v", what, err)
 		}
 		if plan, err = restore(below, ""); err != nil {
 			t.Fatal(err)
 		}
 	}
-	put(t, super, "b/changed", "new") // not selected
+	nodetest.Put(t, super, "b/changed", "new") // not selected
 	must(restore(below, plan.Code))
-	if _, err := restore(below, plan.Code); errorReason(err) != "plan_outdated" {
+	if _, err := restore(below, plan.Code); nodetest.ErrorReason(err) != "plan_outdated" {
 		t.Errorf("the same code again: %v", err)
 	}
 	if again, err := restore(below, ""); err != nil || again.Unchanged != 4 {
@@ -93,7 +94,7 @@ func TestRestoreSelectedSecrets(t *testing.T) {
 	}
 	for path, want := range map[string]string{"a/purged": "old", "a/purged-too": "old", "a/changed": "old",
 		"a/new": "new", "b/changed": "new"} {
-		if got := get(t, super, path); got != want {
+		if got := nodetest.Get(t, super, path); got != want {
 			t.Errorf("%s is %q, want %q", path, got, want)
 		}
 	}
@@ -125,8 +126,8 @@ func TestRekeySaysWhatOpensTheArchive(t *testing.T) {
 	super := c.Client(nodetest.RolePath("superuser"))
 	saveIndex(t, super)
 	// On a slow machine the command may stop waiting. It must never claim too much.
-	if out := spikectl(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares") {
-		_, err := backup.Verify(ctx, backup.ReadOptions{Archive: openArchive(t, dir), Shares: exportRecoveryShares(t, c)})
+	if out := clitest.Run(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares") {
+		_, err := backup.Verify(ctx, backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: nodetest.ExportRecoveryShares(t, c)})
 		if err != nil || !strings.Contains(out, "the new shares open it") {
 			t.Errorf("%v: %s", err, out)
 		}
@@ -137,7 +138,7 @@ func TestRekeySaysWhatOpensTheArchive(t *testing.T) {
 	}
 	c.Start(0)
 	c.WaitReady()
-	if out := spikectl(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares open it") {
+	if out := clitest.Run(t, c, "key", "rekey"); !strings.Contains(out, "only the older recovery shares open it") {
 		t.Error(out)
 	}
 }

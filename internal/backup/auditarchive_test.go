@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"bytes"
@@ -29,29 +29,6 @@ func newAuditShippingCluster(t *testing.T, dir string) *nodetest.Cluster {
 	}})
 }
 
-const canary = "canary/of/a/path"
-
-// fillAudit makes each of these peers rotate its log.
-func fillAudit(t *testing.T, c *nodetest.Cluster, peers ...int) {
-	t.Helper()
-	for _, i := range peers {
-		cl := c.Client(nodetest.RolePath("superuser"), i)
-		put(t, cl, canary, "x")
-		for range 60 {
-			get(t, cl, canary)
-		}
-	}
-}
-
-func closedFiles(t *testing.T, c *nodetest.Cluster, i int) []string {
-	t.Helper()
-	list, err := audit.ListClosedFiles(filepath.Join(c.DataDir(i), "audit"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return list
-}
-
 // archivedAuditNames returns the names of the objects with the audit log of peer i.
 func archivedAuditNames(t *testing.T, a *snapshot.Archive, i int) (names []string) {
 	t.Helper()
@@ -72,7 +49,7 @@ func waitAuditShipped(t *testing.T, c *nodetest.Cluster, a *snapshot.Archive, pe
 	t.Helper()
 	for _, i := range peers {
 		nodetest.Eventually(t, fmt.Sprintf("the closed audit files of peer %d are in the archive", i+1), func() error {
-			if files, there := len(closedFiles(t, c, i)), len(archivedAuditNames(t, a, i)); there != files || files < 3 {
+			if files, there := len(nodetest.ClosedAuditFiles(t, c, i)), len(archivedAuditNames(t, a, i)); there != files || files < 3 {
 				return fmt.Errorf("%d of %d", there, files)
 			}
 			return nil
@@ -101,9 +78,9 @@ func TestAuditArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := newAuditShippingCluster(t, dir)
-	a := openArchive(t, dir)
-	fillAudit(t, c, 0, 1, 2)
-	shares := exportRecoveryShares(t, c)
+	a := nodetest.OpenArchive(t, dir)
+	nodetest.FillAuditLogs(t, c, 0, 1, 2)
+	shares := nodetest.ExportRecoveryShares(t, c)
 	waitAuditShipped(t, c, a, 0, 1, 2)
 	var logs map[string]backup.ArchivedLog
 	nodetest.Eventually(t, "the archive has anchors of all", func() error {
@@ -134,7 +111,7 @@ func TestAuditArchive(t *testing.T) {
 		if errors.Is(err, fs.ErrNotExist) { // a temporary file of a running peer
 			return nil
 		}
-		for _, secret := range []string{canary, "spiffe://", "secret.get"} {
+		for _, secret := range []string{nodetest.CanaryPath, "spiffe://", "secret.get"} {
 			if bytes.Contains(b, []byte(secret)) {
 				t.Errorf("%q stands readable in %s", secret, path)
 			}
@@ -205,7 +182,7 @@ func TestAuditArchive(t *testing.T) {
 			damaged := t.TempDir()
 			copyTo(t, damaged, dir)
 			test.damage(t, damaged)
-			_, findings := verifyAudit(t, openArchive(t, damaged), shares)
+			_, findings := verifyAudit(t, nodetest.OpenArchive(t, damaged), shares)
 			if len(findings) != 1 || findings[0].Kind != test.kind || findings[0].File != test.file || !strings.Contains(findings[0].Detail, test.words) {
 				t.Errorf("%+v", findings)
 			}
@@ -219,9 +196,9 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := newAuditShippingCluster(t, dir)
-	a := openArchive(t, dir)
-	fillAudit(t, c, 0, 1, 2)
-	shares := exportRecoveryShares(t, c)
+	a := nodetest.OpenArchive(t, dir)
+	nodetest.FillAuditLogs(t, c, 0, 1, 2)
+	shares := nodetest.ExportRecoveryShares(t, c)
 	waitAuditShipped(t, c, a, 0, 1, 2)
 
 	mine := filepath.Join(dir, filepath.FromSlash(filepath.Dir(archivedAuditNames(t, a, 0)[0])))
@@ -231,9 +208,9 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 	if err := os.WriteFile(mine, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	before := len(closedFiles(t, c, 0))
-	fillAudit(t, c, 0)
-	if after := len(closedFiles(t, c, 0)); after <= before {
+	before := len(nodetest.ClosedAuditFiles(t, c, 0))
+	nodetest.FillAuditLogs(t, c, 0)
+	if after := len(nodetest.ClosedAuditFiles(t, c, 0)); after <= before {
 		t.Errorf("%d closed files, and then %d", before, after)
 	}
 	nodetest.Eventually(t, "it shows that the store takes nothing", func() error {
@@ -253,21 +230,21 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 		t.Fatal(err)
 	}
 	had := archivedAuditNames(t, a, 2)
-	rotated := len(closedFiles(t, c, 2))
+	rotated := len(nodetest.ClosedAuditFiles(t, c, 2))
 	sealed := c.Client(nodetest.RolePath("superuser"), 2)
 	nodetest.Eventually(t, "the sealed peer rotates its log: refusals are on record, too", func() error {
 		ctx, cancel := context.WithTimeout(ctx, time.Second/2)
 		defer cancel()
-		_, _, err := sealed.Get(ctx, canary, 0)
-		if n := len(closedFiles(t, c, 2)); n <= rotated {
+		_, _, err := sealed.Get(ctx, nodetest.CanaryPath, 0)
+		if n := len(nodetest.ClosedAuditFiles(t, c, 2)); n <= rotated {
 			return fmt.Errorf("%d closed files, %w", n, err)
 		}
 		return nil
 	})
-	fillAudit(t, c, 0)
+	nodetest.FillAuditLogs(t, c, 0)
 	waitAuditShipped(t, c, a, 0)
-	if len(closedFiles(t, c, 2)) <= len(had) || len(archivedAuditNames(t, a, 2)) != len(had) {
-		t.Errorf("the sealed peer has %d closed files, of which %d were archived before it was sealed, and %d are", len(closedFiles(t, c, 2)), len(had), len(archivedAuditNames(t, a, 2)))
+	if len(nodetest.ClosedAuditFiles(t, c, 2)) <= len(had) || len(archivedAuditNames(t, a, 2)) != len(had) {
+		t.Errorf("the sealed peer has %d closed files, of which %d were archived before it was sealed, and %d are", len(nodetest.ClosedAuditFiles(t, c, 2)), len(had), len(archivedAuditNames(t, a, 2)))
 	}
 
 	for i := range 3 {
@@ -285,10 +262,10 @@ func TestSlowAuditShippingResumes(t *testing.T) {
 	if err := os.Remove(filepath.Join(dir, filepath.FromSlash(lost))); err != nil {
 		t.Fatal(err)
 	}
-	startAll(c)
+	nodetest.StartAll(c)
 	nodetest.Eventually(t, "the sealed peer is let in again", func() error { return c.Client(nodetest.RolePath("superuser"), 0).Unseal(ctx, "nexus-3") })
 	waitAllPeersInSync(t, c)
-	fillAudit(t, c, 0, 1, 2)
+	nodetest.FillAuditLogs(t, c, 0, 1, 2)
 	waitAuditShipped(t, c, a, 0, 1, 2)
 	logs, findings := verifyAudit(t, a, shares)
 	if len(logs) != 3 || len(findings) > 0 {

@@ -1,4 +1,4 @@
-package node_test
+package keymanager_test
 
 import (
 	"bytes"
@@ -18,37 +18,6 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// decryptRecoveryFiles returns the shares in recovery files.
-func decryptRecoveryFiles(t *testing.T, files []types.RecoveryFile, identities ...age.Identity) (list []types.SubmitShareRequest) {
-	t.Helper()
-	for _, f := range files {
-		file, err := recoveryfile.Parse([]byte(f.Content))
-		if err != nil {
-			t.Fatal(err)
-		}
-		share, err := file.Open(identities...)
-		if err != nil {
-			t.Fatal(err)
-		}
-		list = append(list, types.SubmitShareRequest{Index: file.Index, Share: share, Cluster: file.Cluster.ID[:], Set: file.Set[:]})
-	}
-	return list
-}
-
-// exportRecoveryShares returns all shares of a cluster, encrypted to one person.
-func exportRecoveryShares(t *testing.T, c *nodetest.Cluster) []types.SubmitShareRequest {
-	t.Helper()
-	key, err := age.GenerateHybridIdentity()
-	if err != nil {
-		t.Fatal(err)
-	}
-	files, err := c.Client(nodetest.RolePath("recover")).Recover(ctx, types.RecoverRequest{Recipients: []string{key.Recipient().String()}, OneHolder: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return decryptRecoveryFiles(t, files, key)
-}
-
 // All Keepers and all peers stop. Recovery shares open the cluster again, submitted one by one
 // to any peers. An error concerns only its own share, and the others still count. The Keepers
 // are refilled.
@@ -56,9 +25,9 @@ func TestBreakGlass(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Keepers: 5})
 	super := c.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a/b", "x")
+	nodetest.Put(t, super, "a/b", "x")
 
-	shares := exportRecoveryShares(t, c)
+	shares := nodetest.ExportRecoveryShares(t, c)
 	if len(shares) != 5 {
 		t.Fatalf("%d shares", len(shares))
 	}
@@ -90,7 +59,7 @@ func TestBreakGlass(t *testing.T) {
 	}
 	for given, at := range []int{0, 3, 4} {
 		for reasonWanted, r := range wrong {
-			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid || errorReason(err) != reasonWanted {
+			if _, err := each[at%3].Restore(ctx, r); secret.CodeOf(err) != secret.CodeInvalid || nodetest.ErrorReason(err) != reasonWanted {
 				t.Errorf("after %d shares, %s: %v", given, reasonWanted, err)
 			}
 		}
@@ -110,13 +79,13 @@ func TestBreakGlass(t *testing.T) {
 			t.Errorf("after %d shares: %+v", given+1, progress)
 		}
 		if !progress.Restored {
-			if _, err := each[(at+1)%3].Restore(ctx, shares[at]); errorReason(err) != "share_given_already" {
+			if _, err := each[(at+1)%3].Restore(ctx, shares[at]); nodetest.ErrorReason(err) != "share_given_already" {
 				t.Errorf("the same share again: %v", err)
 			}
 		}
 	}
 	c.WaitReady()
-	if v := get(t, super, "a/b"); v != "x" {
+	if v := nodetest.Get(t, super, "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
 	nodetest.Eventually(t, "all Keepers have their shares again", func() error {
@@ -127,7 +96,7 @@ func TestBreakGlass(t *testing.T) {
 		}
 		return nil
 	})
-	if _, err := each[0].Restore(ctx, shares[1]); errorReason(err) != "not_sealed" {
+	if _, err := each[0].Restore(ctx, shares[1]); nodetest.ErrorReason(err) != "not_sealed" {
 		t.Errorf("a share for an open cluster: %v", err)
 	}
 	audited := ""
@@ -162,7 +131,7 @@ func TestRecoverySharesAreDistributedToRecipients(t *testing.T) {
 		recipients, identities = append(recipients, key.Recipient().String()), append(identities, key)
 	}
 	for n, reasonWanted := range map[int]string{0: "", 1: "one_holder", 6: ""} {
-		if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || errorReason(err) != reasonWanted {
+		if _, err := cl.Recover(ctx, types.RecoverRequest{Recipients: recipients[:n]}); secret.CodeOf(err) != secret.CodeInvalid || nodetest.ErrorReason(err) != reasonWanted {
 			t.Errorf("%d recipients: %v", n, err)
 		}
 	}

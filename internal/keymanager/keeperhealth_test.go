@@ -1,4 +1,4 @@
-package node_test
+package keymanager_test
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/internal/node"
+	"github.com/spike-ha/spike-ha/internal/testutil/clitest"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/seal"
 	"github.com/spike-ha/spike-ha/secret"
@@ -228,7 +229,7 @@ func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 	}
 	nodetest.Eventually(t, "it is added", func() error { return su.AddMember(ctx, "intruder", "127.0.0.1:1") })
 	awaitProof(nil)
-	spikectl(t, c, "operator", "seal", "--yes")
+	clitest.Run(t, c, "operator", "seal", "--yes")
 	nodetest.Eventually(t, "it is removed", func() error { return su.RemoveMember(ctx, "intruder") })
 	awaitProof(seal.ErrNotMember)
 }
@@ -238,7 +239,7 @@ func TestRemovalReachesTheKeepersOfASealedCluster(t *testing.T) {
 func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 2})
-	put(t, c.Client(nodetest.RolePath("superuser")), "kept", "x")
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "kept", "x")
 	goOnFrom := func(i int, mistaken bool) *client.Client {
 		t.Helper()
 		c.Stop(0)
@@ -271,53 +272,7 @@ func TestSlowUndoneRecoveryGetsItsKeys(t *testing.T) {
 		}
 		return nil
 	})
-	if v := get(t, goOnFrom(0, true), "kept"); v != "x" {
+	if v := nodetest.Get(t, goOnFrom(0, true), "kept"); v != "x" {
 		t.Errorf("read %q", v)
-	}
-}
-
-// A peer whose identity is from the development authority says so, unless it is told that it
-// belongs to a development cluster.
-func TestDevelopmentAuthorityRaisesAnAlarm(t *testing.T) {
-	t.Parallel()
-	c := nodetest.New(t, nodetest.Options{Peers: 2, Keepers: 1, Configure: func(i int, cfg *node.Config) { cfg.Development = i == 1 }})
-	for i, want := range []bool{true, false} {
-		raised := false
-		for _, a := range c.Node(i).Status(ctx).Peers[i].Alarms {
-			raised = raised || a.Kind == "development-authority"
-		}
-		if raised != want {
-			t.Errorf("peer %d: the alarm is raised: %v", i+1, raised)
-		}
-	}
-}
-
-// The identity of a peer never changes to another that its agent gives it too. Without its own, it
-// sends its clients away and raises an alarm, until it has it again.
-func TestPeerWithoutItsIdentity(t *testing.T) {
-	t.Parallel()
-	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Keepers: 1, Configure: withMetrics})
-	own := c.Node(0).Status(ctx).Peers[0].ID
-	for _, step := range []struct {
-		entries []string
-		says    string
-	}{
-		{[]string{"/workload/web"}, "not ready: no identity"},
-		{[]string{"/workload/web", "/spike/nexus/" + own}, "ok"},
-	} {
-		if err := c.Authority.SetEntries("/spike/nexus/"+own, step.entries...); err != nil {
-			t.Fatal(err)
-		}
-		nodetest.Eventually(t, step.says, func() error {
-			_, said := fetch(t, c, 0, "/readyz")
-			alarms := fmt.Sprint(c.Node(0).Status(ctx).Peers[0].Alarms)
-			if said != step.says+"\n" || strings.Contains(alarms, "identity-lost") != (step.says != "ok") {
-				return fmt.Errorf("%s %s", said, alarms)
-			}
-			return nil
-		})
-		if _, _, err := c.Client(nodetest.RolePath("superuser"), 0).Get(ctx, "a", 0); secret.CodeOf(err) != secret.CodeNotFound {
-			t.Errorf("with %v: %v", step.entries, err)
-		}
 	}
 }

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"cmp"
@@ -121,13 +121,13 @@ const largeSecretCount = 24
 func putLargeSecrets(t *testing.T, cl *client.Client, value string) {
 	t.Helper()
 	for i := range largeSecretCount {
-		put(t, cl, fmt.Sprintf("large/%d", i), value+strings.Repeat("x", 200<<10))
+		nodetest.Put(t, cl, fmt.Sprintf("large/%d", i), value+strings.Repeat("x", 200<<10))
 	}
 }
 
 // restoreWithHook runs the restore of a plan at a peer. In the middle of staging, it pauses the restore
 // and runs between.
-func restoreWithHook(t *testing.T, n *node.Node, code string, between func()) (types.RestorePlan, error) {
+func restoreWithHook(t *testing.T, n *nodetest.Node, code string, between func()) (types.RestorePlan, error) {
 	t.Helper()
 	once := false
 	return n.RestoreLive(ctx, code, func(s types.RestoreEvent) {
@@ -150,15 +150,15 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
 		cfg.Archive.URL, cfg.Cluster.SnapshotBytes = "file://"+dir, 4<<20
 	}})
-	a := openArchive(t, dir)
+	a := nodetest.OpenArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
-	rotate(t, super, "audit-path")
+	nodetest.RotateKeys(t, super, "audit-path")
 	putLargeSecrets(t, super, "archived ")
 	for _, path := range []string{"pair/x", "pair/y"} {
-		put(t, super, path, "archived")
+		nodetest.Put(t, super, path, "archived")
 	}
 	then := waitShipped(t, c, a)
-	data := equalHashes(t, c, 0, 1, 2)
+	data := nodetest.WaitEqualHashes(t, c, 0, 1, 2)
 	putLargeSecrets(t, super, "later ")
 	load := &pairWorkload{t: t, stop: make(chan struct{})}
 	load.done.Go(func() { load.write(c.Client(nodetest.RolePath("superuser"), 0, 1, 2)) })
@@ -216,7 +216,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	for _, i := range []int{0, 1, 2, joined, late} {
 		cl := c.Client(nodetest.RolePath("superuser"), i)
 		for n := range largeSecretCount {
-			if v := get(t, cl, fmt.Sprintf("large/%d", n)); !strings.HasPrefix(v, "archived ") {
+			if v := nodetest.Get(t, cl, fmt.Sprintf("large/%d", n)); !strings.HasPrefix(v, "archived ") {
 				t.Errorf("large/%d through peer %d: %.10s", n, i+1, v)
 			}
 		}
@@ -224,10 +224,10 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 			t.Errorf("peer %d cannot open %d records", i+1, d)
 		}
 	}
-	equalHashes(t, c, 0, 1, 2, joined, late)
+	nodetest.WaitEqualHashes(t, c, 0, 1, 2, joined, late)
 
 	waitShipped(t, c, a)
-	shares := (exportRecoveryShares(t, c))
+	shares := (nodetest.ExportRecoveryShares(t, c))
 	for _, at := range []struct {
 		index uint64
 		data  [32]byte
@@ -245,7 +245,7 @@ func TestLongRestoreLiveUnderLoad(t *testing.T) {
 	if _, err := c.Node(0).RestoreLive(ctx, forward.Code, func(types.RestoreEvent) {}); err != nil {
 		t.Fatal(err)
 	}
-	if v := get(t, super, "large/3"); !strings.HasPrefix(v, "later ") {
+	if v := nodetest.Get(t, super, "large/3"); !strings.HasPrefix(v, "later ") {
 		t.Errorf("forward again: %.10s", v)
 	}
 }
@@ -263,17 +263,17 @@ func TestLongRestoreLiveAfterRotations(t *testing.T) {
 	if _, err := super.PutQuota(ctx, limited); err != nil {
 		t.Fatal(err)
 	}
-	rotate(t, super, "data", "archive")
-	waitKeysArchived(t, super, 1)
+	nodetest.RotateKeys(t, super, "data", "archive")
+	nodetest.WaitKeysArchived(t, super, 1)
 	rekey(t, c, super)
-	rotate(t, super, "data")
+	nodetest.RotateKeys(t, super, "data")
 	nodetest.Eventually(t, "no key is retired", func() error { return checkNoRetiredKeys(super) })
 	waitShipped(t, c, a)
 	plan, err := c.Node(1).PlanRestore(ctx, types.RestoreArchiveRequest{Index: then})
 	if err != nil {
 		t.Fatal(err)
 	}
-	done, err := restoreWithHook(t, c.Node(1), plan.Code, func() { rotate(t, super, "data") })
+	done, err := restoreWithHook(t, c.Node(1), plan.Code, func() { nodetest.RotateKeys(t, super, "data") })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -282,7 +282,7 @@ func TestLongRestoreLiveAfterRotations(t *testing.T) {
 		for i := range 3 {
 			cl := c.Client(nodetest.RolePath("superuser"), i)
 			for n := range largeSecretCount {
-				if v := get(t, cl, fmt.Sprintf("large/%d", n)); !strings.HasPrefix(v, "archived ") {
+				if v := nodetest.Get(t, cl, fmt.Sprintf("large/%d", n)); !strings.HasPrefix(v, "archived ") {
 					t.Errorf("large/%d through peer %d: %.10s", n, i+1, v)
 				}
 			}
@@ -308,8 +308,8 @@ func TestLongRestoreLiveAfterRotations(t *testing.T) {
 		t.Errorf("a secret beyond the quota: %v", err)
 	}
 	waitShipped(t, c, a)
-	equalHashes(t, c, 0, 1, 2)
-	shares := (exportRecoveryShares(t, c))
+	nodetest.WaitEqualHashes(t, c, 0, 1, 2)
+	shares := (nodetest.ExportRecoveryShares(t, c))
 	for _, index := range []uint64{then, done.RestoredAt, 0} {
 		if report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: shares, Index: index}); err != nil || report.Secrets != largeSecretCount {
 			t.Errorf("back to index %d: %+v, %v", index, report, err)
@@ -322,7 +322,7 @@ func rekey(t *testing.T, c *nodetest.Cluster, super *client.Client) {
 	if err := super.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	waitRekeyFinished(t, c, super)
+	nodetest.WaitRekeyFinished(t, c, super)
 }
 
 func checkNoRetiredKeys(super *client.Client) error {
@@ -355,11 +355,11 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 		}
 		return nil
 	})
-	rotate(t, super, "audit-path")
-	a := openArchive(t, dir)
+	nodetest.RotateKeys(t, super, "audit-path")
+	a := nodetest.OpenArchive(t, dir)
 	putLargeSecrets(t, super, "archived ")
 	then := waitShipped(t, c, a)
-	put(t, super, "large/0", "later")
+	nodetest.Put(t, super, "large/0", "later")
 	waitShipped(t, c, a)
 	plan := func() types.RestorePlan {
 		t.Helper()
@@ -371,7 +371,7 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 	}
 	unchanged := func(what string) {
 		t.Helper()
-		if v := get(t, super, "large/0"); v != "later" {
+		if v := nodetest.Get(t, super, "large/0"); v != "later" {
 			t.Errorf("%s: something was restored", what)
 		}
 		for i := range 3 {
@@ -385,8 +385,8 @@ func TestSlowRestoreLiveRefuses(t *testing.T) {
 	}
 	want := func(what string, err error, code secret.Code, why string) {
 		t.Helper()
-		if secret.CodeOf(err) != code || errorReason(err) != why {
-			t.Errorf("%s: %v (%s, %s)", what, err, secret.CodeOf(err), errorReason(err))
+		if secret.CodeOf(err) != code || nodetest.ErrorReason(err) != why {
+			t.Errorf("%s: %v (%s, %s)", what, err, secret.CodeOf(err), nodetest.ErrorReason(err))
 		}
 	}
 	_, err := c.Node(2).PlanRestore(ctx, types.RestoreArchiveRequest{})

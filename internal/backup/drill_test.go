@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"bytes"
@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -24,24 +23,18 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// clock is the clock of a cluster, which a test can advance.
-type clock struct{ ahead atomic.Int64 }
-
-func (c *clock) now() time.Time          { return time.Now().Add(time.Duration(c.ahead.Load())) }
-func (c *clock) advance(d time.Duration) { c.ahead.Add(int64(d)) }
-
 // newMaintainedCluster starts a cluster with an archive in a directory and with its own clock.
-func newMaintainedCluster(t *testing.T, change func(*node.Config)) (c *nodetest.Cluster, a *snapshot.Archive, dir string, time *clock) {
+func newMaintainedCluster(t *testing.T, change func(*node.Config)) (c *nodetest.Cluster, a *snapshot.Archive, dir string, time *nodetest.Clock) {
 	t.Helper()
-	dir, time = t.TempDir(), &clock{}
+	dir, time = t.TempDir(), &nodetest.Clock{}
 	c = nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Now = "file://"+dir, time.now
+		cfg.Archive.URL, cfg.Now = "file://"+dir, time.Now
 		cfg.Archive.SnapshotInterval = 10_000 * 3600e9 // only the tests, which advance this clock, cause snapshots
 		if change != nil {
 			change(cfg)
 		}
 	}})
-	return c, openArchive(t, dir), dir, time
+	return c, nodetest.OpenArchive(t, dir), dir, time
 }
 
 func newestSnapshot(t *testing.T, a *snapshot.Archive) snapshot.ObjectInfo {
@@ -88,7 +81,7 @@ func TestSaveAndDrill(t *testing.T) {
 	c, a, dir, _ := newMaintainedCluster(t, nil)
 	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 20 {
-		put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("value ", i))
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), fmt.Sprint("value ", i))
 	}
 	if _, err := super.Purge(ctx, "a/7"); err != nil {
 		t.Fatal(err)
@@ -193,7 +186,7 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1}) // without an archive
 	super := c.Client(nodetest.RolePath("superuser"))
 	for i := range 30 {
-		put(t, super, fmt.Sprintf("a/%d", i), strings.Repeat("v", 1000))
+		nodetest.Put(t, super, fmt.Sprintf("a/%d", i), strings.Repeat("v", 1000))
 	}
 	in, size, err := super.ExportSnapshot(ctx)
 	if err != nil {
@@ -215,7 +208,7 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	}
 	defer file.Close()
 	a := snapshot.New(file, "", "")
-	restoring := node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: a, Shares: exportRecoveryShares(t, c)}, DataDir: filepath.Join(c.Dir, "other"), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test"}
+	restoring := node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: a, Shares: nodetest.ExportRecoveryShares(t, c)}, DataDir: filepath.Join(c.Dir, "other"), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test"}
 	report, incarnation, err := node.Restore(ctx, restoring)
 	if err != nil || report.DataHash != before || report.Secrets != 30 || incarnation <= 1 {
 		t.Fatalf("%+v, %d, %v", report, incarnation, err)
@@ -233,14 +226,14 @@ func TestSlowSingleFileArchive(t *testing.T) {
 	for _, s := range restoring.Shares {
 		nodetest.Eventually(t, "the share is taken", func() error {
 			_, err := restore.Restore(ctx, s)
-			if r := errorReason(err); r == "share_given_already" || r == "not_sealed" {
+			if r := nodetest.ErrorReason(err); r == "share_given_already" || r == "not_sealed" {
 				return nil
 			}
 			return err
 		})
 	}
 	c.WaitReady()
-	if v := get(t, c.Client(nodetest.RolePath("superuser")), "a/29"); v != strings.Repeat("v", 1000) {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser")), "a/29"); v != strings.Repeat("v", 1000) {
 		t.Error(v)
 	}
 	if err := c.Client(nodetest.RolePath("superuser")).Seal(ctx, ""); err != nil {
@@ -272,15 +265,6 @@ func objectNames(t *testing.T, a *snapshot.Archive, kind snapshot.Kind) (names [
 	return names
 }
 
-func getSchedule(t *testing.T, cl *client.Client) types.SnapshotsResponse {
-	t.Helper()
-	care, err := cl.Snapshots(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return care
-}
-
 // waitForDrills waits until n drills are recorded.
 func waitForDrills(t *testing.T, cl *client.Client, n int) types.SnapshotsResponse {
 	t.Helper()
@@ -297,16 +281,6 @@ func waitForDrills(t *testing.T, cl *client.Client, n int) types.SnapshotsRespon
 	return care
 }
 
-func saveSnapshots(t *testing.T, cl *client.Client, n int) {
-	t.Helper()
-	for i := range n {
-		put(t, cl, fmt.Sprintf("saved/%d", i), "v")
-		if _, err := cl.SaveSnapshot(ctx); err != nil {
-			t.Fatal(err)
-		}
-	}
-}
-
 func ptr[T any](v T) *T { return &v }
 
 // The leader runs a drill when the last recorded one is old enough, even if another leader ran that
@@ -319,11 +293,11 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	if _, err := super.PutSettings(ctx, types.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(3600)), KeepMinimum: ptr(uint32(1)), KeepHourly: ptr(uint32(1))}); err != nil {
 		t.Fatal(err)
 	}
-	saveSnapshots(t, super, 3)
+	nodetest.SaveSnapshots(t, super, 3)
 	if n := len(objectNames(t, a, snapshot.KindSnapshot)); n < 3 {
 		t.Fatalf("%d snapshots", n)
 	}
-	clock.advance(2 * time.Minute) // a new leader needs some time; the first drill is due at once
+	clock.Advance(2 * time.Minute) // a new leader needs some time; the first drill is due at once
 	care := waitForDrills(t, super, 1)
 	if d := care.Drills[0]; !d.OK || care.NextDrill == nil || care.NextDrill.Sub(d.Time) != time.Hour {
 		t.Fatalf("%+v", care)
@@ -335,7 +309,7 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		return nil
 	})
 	nodetest.Eventually(t, "it is shown", func() error {
-		if p := getSchedule(t, super).LastPrune; p == nil || p.Deleted == 0 || p.Error != "" {
+		if p := nodetest.GetSchedule(t, super).LastPrune; p == nil || p.Deleted == 0 || p.Error != "" {
 			return fmt.Errorf("%+v", p)
 		}
 		return nil
@@ -354,15 +328,15 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		return nil
 	})
 	nodetest.Eventually(t, "it ships", func() error {
-		if getSchedule(t, super).Shipper != fmt.Sprintf("nexus-%d", next+1) {
+		if nodetest.GetSchedule(t, super).Shipper != fmt.Sprintf("nexus-%d", next+1) {
 			return errors.New("not yet")
 		}
 		return nil
 	})
-	clock.advance(60 * time.Minute)
+	clock.Advance(60 * time.Minute)
 	nodetest.Eventually(t, "it drills, a minute after it began to lead", func() error {
-		clock.advance(10 * time.Second)
-		if len(getSchedule(t, super).Drills) < 3 {
+		clock.Advance(10 * time.Second)
+		if len(nodetest.GetSchedule(t, super).Drills) < 3 {
 			return errors.New("not yet")
 		}
 		return nil
@@ -372,22 +346,22 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		t.Fatalf("%+v", d)
 	}
 
-	saveSnapshots(t, super, 3)
+	nodetest.SaveSnapshots(t, super, 3)
 	corruptObject(t, dir, newestSnapshot(t, a).Name)
 	there := objectNames(t, a, snapshot.KindSnapshot)
-	clock.advance(61 * time.Minute)
+	clock.Advance(61 * time.Minute)
 	if d := waitForDrills(t, super, 4).Drills[0]; d.OK {
 		t.Fatalf("%+v", d)
 	}
-	clock.advance(61 * time.Minute) // after the next drill, the leader has had enough time to prune
+	clock.Advance(61 * time.Minute) // after the next drill, the leader has had enough time to prune
 	if d := waitForDrills(t, super, 5).Drills[0]; d.OK {
 		t.Fatalf("%+v", d)
 	}
 	if left := objectNames(t, a, snapshot.KindSnapshot); len(left) < len(there) {
 		t.Fatalf("%d of %d snapshots were deleted after a drill that failed", len(there)-len(left), len(there))
 	}
-	saveSnapshots(t, super, 1)
-	clock.advance(61 * time.Minute)
+	nodetest.SaveSnapshots(t, super, 1)
+	clock.Advance(61 * time.Minute)
 	if d := waitForDrills(t, super, 6).Drills[0]; !d.OK {
 		t.Fatalf("%+v", d)
 	}
@@ -401,7 +375,7 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	c.Stop(before)
 	c.Start(before)
 	c.WaitReady()
-	care = getSchedule(t, c.Client(nodetest.RolePath("operator"), before))
+	care = nodetest.GetSchedule(t, c.Client(nodetest.RolePath("operator"), before))
 	if care.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || care.DrillSeconds != 3600 || len(care.Drills) != 6 {
 		t.Fatalf("%+v", care)
 	}
@@ -411,7 +385,7 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	if _, err := super.PutSettings(ctx, types.SettingsRequest{MaxVersions: ptr(uint32(7))}); err != nil { // this change leaves the other settings unchanged
 		t.Fatal(err)
 	}
-	if care = getSchedule(t, super); care.NextDrill != nil || care.Retention.Minimum != 1 || care.DrillSeconds != 0 {
+	if care = nodetest.GetSchedule(t, super); care.NextDrill != nil || care.Retention.Minimum != 1 || care.DrillSeconds != 0 {
 		t.Fatalf("%+v", care)
 	}
 }
@@ -421,7 +395,7 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 	t.Parallel()
 	c, a, dir, _ := newMaintainedCluster(t, nil)
 	super := c.Client(nodetest.RolePath("superuser"))
-	saveSnapshots(t, super, 1)
+	nodetest.SaveSnapshots(t, super, 1)
 	segments := func() (list []snapshot.ObjectInfo) {
 		all, err := a.List(ctx, [16]byte{})
 		if err != nil {
@@ -431,7 +405,7 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 		return plan.Segments
 	}
 	nodetest.Eventually(t, "three segments go on from the snapshot", func() error {
-		put(t, super, "more", "v")
+		nodetest.Put(t, super, "more", "v")
 		if n := len(segments()); n < 3 {
 			return fmt.Errorf("%d", n)
 		}
@@ -460,17 +434,17 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 	server := s3server.Start(t)
 	proxy := server.Proxy(t, 1)
 	server.Bucket(t, "care")
-	clock := &clock{}
+	clock := &nodetest.Clock{}
 	// One peer and no scheduled drills: a new leader would prune again, and a schedule would add drills.
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Now = proxy.URL("care"), clock.now
+		cfg.Archive.URL, cfg.Now = proxy.URL("care"), clock.Now
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
 	settings := types.SettingsRequest{KeepMinimum: ptr(uint32(1)), ArchiveDrillSeconds: ptr(uint64(0))}
 	if _, err := super.PutSettings(ctx, settings); err != nil {
 		t.Fatal(err)
 	}
-	saveSnapshots(t, super, 3)
+	nodetest.SaveSnapshots(t, super, 3)
 
 	proxy.SetRules(s3server.Rule{Fault: s3server.Hang, Method: "GET", Name: "/snapshot/"})
 	waiting, leave := context.WithCancel(ctx)
@@ -517,19 +491,19 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 		}
 		return err
 	})
-	if care := getSchedule(t, super); len(care.Drills) != 2 || !care.Drills[0].OK || care.Drills[1].ID != refused.ID {
+	if care := nodetest.GetSchedule(t, super); len(care.Drills) != 2 || !care.Drills[0].OK || care.Drills[1].ID != refused.ID {
 		t.Fatalf("what was given up is on record: %+v", care.Drills)
 	}
 	var pruned *types.PruneResult
 	nodetest.Eventually(t, "the refusal is shown", func() error {
-		clock.advance(10 * time.Second) // the leader waits a minute from when it notices the unseal
-		if pruned = getSchedule(t, super).LastPrune; pruned == nil || !pruned.Forbidden || pruned.Deleted != 0 {
+		clock.Advance(10 * time.Second) // the leader waits a minute from when it notices the unseal
+		if pruned = nodetest.GetSchedule(t, super).LastPrune; pruned == nil || !pruned.Forbidden || pruned.Deleted != 0 {
 			return fmt.Errorf("%+v", pruned)
 		}
 		return nil
 	})
 	hits, _ := proxy.Hits()
-	clock.advance(30 * time.Minute)
+	clock.Advance(30 * time.Minute)
 	for i := range 3 { // each takes the shipper a second, in which it checks its work twice
 		if _, err := super.Put(ctx, "time", map[string]string{"v": fmt.Sprint(i)}, nil); err != nil {
 			t.Fatal(err)
@@ -548,7 +522,7 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 			return errors.New("not yet")
 		})
 	}
-	if again := getSchedule(t, super).LastPrune; again == nil || !again.Time.Equal(pruned.Time) {
+	if again := nodetest.GetSchedule(t, super).LastPrune; again == nil || !again.Time.Equal(pruned.Time) {
 		t.Errorf("%+v, then %+v", pruned, again)
 	}
 	if now, _ := proxy.Hits(); now != hits {

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"errors"
@@ -45,7 +45,7 @@ func emptyPeer(t *testing.T, dir string) *nodetest.Cluster {
 func restoredPeer(t *testing.T, dir string, shares []types.SubmitShareRequest, rehearse bool) *nodetest.Cluster {
 	t.Helper()
 	c := emptyPeer(t, dir)
-	_, _, err := node.Restore(ctx, node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: openArchive(t, dir), Shares: shares},
+	_, _, err := node.Restore(ctx, node.RestoreOptions{ReadOptions: backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: shares},
 		DataDir: c.DataDir(0), ID: "nexus-1", Address: c.PeerAddress(0), Operator: "a test", Rehearsal: rehearse})
 	if err != nil {
 		t.Fatal(err)
@@ -61,7 +61,7 @@ func giveShares(t *testing.T, c *nodetest.Cluster, shares []types.SubmitShareReq
 	for _, s := range shares[:2] {
 		nodetest.Eventually(t, "the share is taken", func() error {
 			_, err := cl.Restore(ctx, s)
-			if r := errorReason(err); r == "share_given_already" || r == "not_sealed" {
+			if r := nodetest.ErrorReason(err); r == "share_given_already" || r == "not_sealed" {
 				return nil
 			}
 			return err
@@ -107,8 +107,8 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			production := archivingPeer(t, dir)
-			put(t, production.Client(nodetest.RolePath("superuser")), "a", "archived")
-			shares := exportRecoveryShares(t, production)
+			nodetest.Put(t, production.Client(nodetest.RolePath("superuser")), "a", "archived")
+			shares := nodetest.ExportRecoveryShares(t, production)
 			saveIndex(t, production.Client(nodetest.RolePath("superuser")))
 			production.Stop(0)
 			before := filesIn(t, dir)
@@ -146,18 +146,18 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 			})
 
 			for i := range 20 { // this also closes files of the audit log
-				put(t, super, "a", fmt.Sprint("rehearsed ", i))
+				nodetest.Put(t, super, "a", fmt.Sprint("rehearsed ", i))
 			}
 			_, saving := super.SaveSnapshot(ctx)
 			_, drilling := super.DrillArchive(ctx)
-			if errorReason(saving) != "rehearsal" || errorReason(drilling) != "rehearsal" {
+			if nodetest.ErrorReason(saving) != "rehearsal" || nodetest.ErrorReason(drilling) != "rehearsal" {
 				t.Errorf("save: %v; drill: %v", saving, drilling)
 			}
 			plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{}, nil)
 			if err == nil {
 				_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 			}
-			if err != nil || get(t, super, "a") != "archived" {
+			if err != nil || nodetest.Get(t, super, "a") != "archived" {
 				t.Errorf("a restore into the rehearsal: %v", err)
 			}
 			status := c.Node(1).Status(ctx)
@@ -187,8 +187,8 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	dir := t.TempDir()
 	production := archivingPeer(t, dir)
 	super := production.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a", "before")
-	shares := exportRecoveryShares(t, production)
+	nodetest.Put(t, super, "a", "before")
+	shares := nodetest.ExportRecoveryShares(t, production)
 	saveIndex(t, super)
 	stray := restoredPeer(t, dir, shares, false)
 	straySuper := stray.Client(nodetest.RolePath("superuser"))
@@ -204,12 +204,12 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 		}
 		return nil
 	})
-	rotate(t, super, "archive")
-	rotate(t, super, "data")
-	put(t, super, "a", "after")
-	put(t, super, "b", "new")
+	nodetest.RotateKeys(t, super, "archive")
+	nodetest.RotateKeys(t, super, "data")
+	nodetest.Put(t, super, "a", "after")
+	nodetest.Put(t, super, "b", "new")
 	saveIndex(t, super)
-	put(t, straySuper, "a", "the stray cluster writes last")
+	nodetest.Put(t, straySuper, "a", "the stray cluster writes last")
 	saveIndex(t, straySuper)
 	if d := runDrill(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {
 		t.Errorf("the drill of the stray cluster: %+v", d)
@@ -221,7 +221,7 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 	stray.Stop(0)
 	production.Stop(0)
 
-	reading := backup.ReadOptions{Archive: openArchive(t, dir), Shares: shares}
+	reading := backup.ReadOptions{Archive: nodetest.OpenArchive(t, dir), Shares: shares}
 	if _, err := backup.Verify(ctx, reading); !errors.As(err, new(*snapshot.ForkError)) {
 		t.Errorf("a reader chose: %v", err)
 	}
@@ -242,11 +242,11 @@ func TestSlowTwoClustersInOneArchive(t *testing.T) {
 func TestForkAfterRotation(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	archive := openArchive(t, dir)
+	archive := nodetest.OpenArchive(t, dir)
 	production := archivingPeer(t, dir)
 	super := production.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a", "before")
-	shares := exportRecoveryShares(t, production)
+	nodetest.Put(t, super, "a", "before")
+	shares := nodetest.ExportRecoveryShares(t, production)
 	saveIndex(t, super)
 	reading := backup.ReadOptions{Archive: archive, Shares: shares}
 	stray := emptyPeer(t, dir)
@@ -255,13 +255,13 @@ func TestForkAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rotate(t, super, "archive")
+	nodetest.RotateKeys(t, super, "archive")
 	saveIndex(t, super)
 	stray.Start(0)
 	giveShares(t, stray, shares)
 	straySuper := stray.Client(nodetest.RolePath("superuser"))
 	saveIndex(t, straySuper)
-	put(t, super, "b", "after")
+	nodetest.Put(t, super, "b", "after")
 	saveIndex(t, super)
 
 	if d := runDrill(t, straySuper); !strings.Contains(d.Reason, "two clusters wrote") {

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"errors"
@@ -101,39 +101,39 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 				dirs = append(dirs, filepath.Join(t.TempDir(), "store"))
 				addresses = append(addresses, "file://"+dirs[len(dirs)-1])
 			}
-			archive, bad, clock := strings.Join(addresses, ","), addresses[0], &clock{}
+			archive, bad, clock := strings.Join(addresses, ","), addresses[0], &nodetest.Clock{}
 			c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
 				cfg.Archive.URL, cfg.Archive.Quorum, cfg.Archive.SnapshotInterval = archive, 2, 10_000*3600e9
-				cfg.Audit.FileBytes, cfg.Now = 4<<10, clock.now
-				withMetrics(i, cfg)
+				cfg.Audit.FileBytes, cfg.Now = 4<<10, clock.Now
+				nodetest.WithMetrics(i, cfg)
 			}})
 			a, err := backup.OpenArchive(ctx, archive, t.TempDir())
 			if err != nil {
 				t.Fatal(err)
 			}
 			super := c.Client(nodetest.RolePath("superuser"))
-			rotate(t, super, "audit-path") // succeeds once the level has risen
-			put(t, super, "a", "first")
-			saveSnapshots(t, super, 2)
+			nodetest.RotateKeys(t, super, "audit-path") // succeeds once the level has risen
+			nodetest.Put(t, super, "a", "first")
+			nodetest.SaveSnapshots(t, super, 2)
 			then := waitShipped(t, c, a)
 
 			way.start(t, dirs[0])
 			if d := runDrill(t, c.Client(nodetest.RolePath("superuser"), c.WaitLeader())); !d.OK {
 				t.Fatalf("%+v", d)
 			}
-			put(t, super, "a", "second")
-			saveSnapshots(t, super, 1)
-			fillAudit(t, c, 1)
+			nodetest.Put(t, super, "a", "second")
+			nodetest.SaveSnapshots(t, super, 1)
+			nodetest.FillAuditLogs(t, c, 1)
 			waitAuditShipped(t, c, a, 1)
 			plan, err := super.RestoreArchive(ctx, types.RestoreArchiveRequest{Index: then}, nil)
 			if err == nil {
 				_, err = super.RestoreArchive(ctx, types.RestoreArchiveRequest{Confirm: plan.Code}, nil)
 			}
-			if v := get(t, super, "a"); err != nil || v != "first" {
+			if v := nodetest.Get(t, super, "a"); err != nil || v != "first" {
 				t.Fatalf("%s, %v", v, err)
 			}
 			waitShipped(t, c, a)
-			report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: exportRecoveryShares(t, c)})
+			report, err := backup.Verify(ctx, backup.ReadOptions{Archive: a, Shares: nodetest.ExportRecoveryShares(t, c)})
 			if data := dataHash(t, c, 0); err != nil || report.DataHash != data {
 				t.Fatalf("%+v, %v", report, err)
 			}
@@ -142,18 +142,18 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 			}
 
 			loseDisks(t, c)
-			startAll(c)
+			nodetest.StartAll(c)
 			waitAllPeersInSync(t, c)
-			if v := get(t, super, "a"); v != "first" {
+			if v := nodetest.Get(t, super, "a"); v != "first" {
 				t.Fatal(v)
 			}
 			if _, err := super.PutSettings(ctx, types.SettingsRequest{KeepMinimum: ptr(uint32(1))}); err != nil {
 				t.Fatal(err)
 			}
-			saveSnapshots(t, super, 2)
-			clock.advance(25 * 3600e9) // a drill is due
+			nodetest.SaveSnapshots(t, super, 2)
+			clock.Advance(25 * 3600e9) // a drill is due
 			nodetest.Eventually(t, "old snapshots are deleted", func() error {
-				clock.advance(5 * 60e9) // further drills become due, but no other snapshot
+				clock.Advance(5 * 60e9) // further drills become due, but no other snapshot
 				list, err := a.List(ctx, [16]byte{})
 				newest := snapshot.NewestIncarnation(list)
 				// The incarnation from before the cold start is kept until it is proven to be superseded.
@@ -168,7 +168,7 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 
 			way.end(t, dirs[0])
 			nodetest.Eventually(t, "all stores have the same objects", func() error {
-				clock.advance(11 * 60e9)
+				clock.Advance(11 * 60e9)
 				var has [3][]string
 				for i, dir := range dirs {
 					for _, name := range listFiles(t, dir) {
@@ -182,7 +182,7 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 				}
 				return nil
 			})
-			clock.advance(11 * 60e9)
+			clock.Advance(11 * 60e9)
 			waitBackendLag(t, c, super, bad, false)
 		})
 	}
@@ -205,7 +205,7 @@ func waitBackendLag(t *testing.T, c *nodetest.Cluster, cl *client.Client, store 
 				shown = shown || slices.ContainsFunc(p.Archive.Backends, func(s types.ArchiveBackend) bool { return s.Name == store && !s.LaggingSince.IsZero() })
 			}
 		}
-		metric := scrape(t, c, c.WaitLeader())[fmt.Sprintf("spike_archive_store_lags{store=%q}", store)]
+		metric := nodetest.Scrape(t, c, c.WaitLeader())[fmt.Sprintf("spike_archive_store_lags{store=%q}", store)]
 		if shown != want || alarm != want || metric == 1 != want {
 			return fmt.Errorf("status %t, alarm %t, metric %g", shown, alarm, metric)
 		}

@@ -1,4 +1,4 @@
-package node_test
+package keymanager_test
 
 import (
 	"bytes"
@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -19,38 +18,10 @@ import (
 	"time"
 
 	"github.com/spike-ha/spike-ha/api/types"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/secret"
 )
-
-// waitRekeyFinished waits until every running peer uses the current root key. No key from before the
-// rekey may be in use, and no record may be under one.
-func waitRekeyFinished(t *testing.T, c *nodetest.Cluster, cl *client.Client) (set types.ShareSet) {
-	t.Helper()
-	nodetest.Eventually(t, "the rekey is over", func() error {
-		keys, err := cl.Keys(ctx)
-		if err != nil {
-			return err
-		}
-		status, err := cl.Status(ctx)
-		if err != nil {
-			return err
-		}
-		for _, p := range status.Peers {
-			if p.Reachable && p.ShareSet != keys.ShareSet.ID {
-				return fmt.Errorf("%s uses %s: %s", p.ID, p.ShareSet, p.Reason)
-			}
-		}
-		if keys.Inherited || keys.Stale > 0 || keys.Pending != nil {
-			return fmt.Errorf("%+v", keys)
-		}
-		set = *keys.ShareSet
-		return nil
-	})
-	return set
-}
 
 // startLoad makes each peer read and write continuously. A failed request is not retried, and
 // fails the test.
@@ -128,12 +99,12 @@ func TestSlowRekeyUnderLoad(t *testing.T) {
 		if err := c.Client(nodetest.RolePath("superuser"), (leader+r)%3).Rekey(ctx, q); err != nil {
 			t.Fatal(err)
 		}
-		set := waitRekeyFinished(t, c, su)
+		set := nodetest.WaitRekeyFinished(t, c, su)
 		if sets[set.ID] || q.Shares > 0 && (set.Shares != q.Shares || set.Threshold != q.Threshold || strings.Join(set.Keepers, " ") != strings.Join(q.Keepers, " ")) {
 			t.Fatalf("%+v became %+v", q, set)
 		}
 		sets[set.ID] = true
-		if list, _ := keyEpochs(t, su, "data"); list[0] != "current" || len(list) != r+2 {
+		if list, _ := nodetest.KeyEpochs(t, su, "data"); list[0] != "current" || len(list) != r+2 {
 			t.Error("the data key was not rotated once with each rekey: ", list)
 		}
 		nodetest.Eventually(t, "the load goes on", func() error {
@@ -161,99 +132,15 @@ func TestSlowRekeyUnderLoad(t *testing.T) {
 	}
 }
 
-// blockingProxy is a proxy in front of a Keeper that can be cut.
-type blockingProxy struct {
-	net.Listener
-	to string
-
-	mu    sync.Mutex // guards the fields below
-	cut   bool
-	held  chan struct{} // if not nil, connections wait until it is closed
-	conns []net.Conn
-}
-
-func newBlockingProxy(t *testing.T, to string) *blockingProxy {
-	g := &blockingProxy{Listener: nodetest.Listen(t, "127.0.0.1:0"), to: to}
-	t.Cleanup(func() { g.close(true); g.Close() })
-	go func() {
-		for {
-			in, err := g.Accept()
-			if err != nil {
-				return
-			}
-			g.mu.Lock()
-			cut, held := g.cut, g.held
-			g.conns = append(g.conns, in)
-			g.mu.Unlock()
-			go func() {
-				defer in.Close()
-				if held != nil {
-					<-held
-				}
-				out, err := net.Dial("tcp", g.to)
-				if cut || err != nil {
-					return
-				}
-				go func() { io.Copy(out, in); out.Close() }()
-				io.Copy(in, out)
-			}()
-		}
-	}()
-	return g
-}
-
-// hold makes every connection wait until it is released.
-func (g *blockingProxy) hold() (release func()) {
-	g.close(true)
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	held := make(chan struct{})
-	g.cut, g.held = false, held
-	return sync.OnceFunc(func() {
-		g.mu.Lock()
-		defer g.mu.Unlock()
-		g.held = nil
-		close(held)
-	})
-}
-
-// withKeeperProxies makes one peer reach its Keepers through gates.
-func withKeeperProxies(t *testing.T, peer int, gates *[]*blockingProxy) func(int, *node.Config) {
-	return func(i int, cfg *node.Config) {
-		if i != peer {
-			return
-		}
-		var list []string
-		for _, k := range strings.Split(cfg.Keys.Keepers, ",") {
-			name, url, _ := strings.Cut(k, "=")
-			g := newBlockingProxy(t, strings.TrimPrefix(url, "https://"))
-			*gates = append(*gates, g)
-			list = append(list, name+"=https://"+g.Addr().String())
-		}
-		cfg.Keys.Keepers = strings.Join(list, ",")
-	}
-}
-
-func (g *blockingProxy) close(cut bool) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.cut = cut; cut {
-		for _, c := range g.conns {
-			c.Close()
-		}
-		g.conns = nil
-	}
-}
-
 // Only the peer that did the rekey has the new root key, and too few Keepers have their shares.
 // However long the other peers lack the new key, no peer drops its keys. Restarted Keepers get
 // their shares from the peer that has them, even if another one leads.
 func TestRekeyLeavesNoLastPeer(t *testing.T) {
 	t.Parallel()
-	var gates []*blockingProxy
+	var proxies []*nodetest.KeeperProxy
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(i int, cfg *node.Config) {
-		withKeeperProxies(t, 1, &gates)(i, cfg)
-		withKeeperProxies(t, 2, &gates)(i, cfg)
+		nodetest.WithKeeperProxies(t, 1, &proxies)(i, cfg)
+		nodetest.WithKeeperProxies(t, 2, &proxies)(i, cfg)
 	}})
 	su := c.Client(nodetest.RolePath("superuser"), 0)
 	nodetest.Eventually(t, "another peer leads", func() error {
@@ -262,8 +149,8 @@ func TestRekeyLeavesNoLastPeer(t *testing.T) {
 		}
 		return nil
 	})
-	for _, g := range gates {
-		g.close(true)
+	for _, g := range proxies {
+		g.SetCut(true)
 	}
 	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
@@ -291,10 +178,10 @@ func TestRekeyLeavesNoLastPeer(t *testing.T) {
 		}
 		return err
 	})
-	for _, g := range gates {
-		g.close(false)
+	for _, g := range proxies {
+		g.SetCut(false)
 	}
-	waitRekeyFinished(t, c, su)
+	nodetest.WaitRekeyFinished(t, c, su)
 }
 
 // A peer that cannot get the new root key still serves with its old keys, reports the problem,
@@ -311,8 +198,8 @@ func TestSlowRekeyWithoutKeepersForOnePeer(t *testing.T) {
 
 // leads is the number of the leader. The third peer cannot reach the Keepers.
 func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
-	var gates []*blockingProxy
-	c := nodetest.New(t, nodetest.Options{Configure: withKeeperProxies(t, 2, &gates)})
+	var proxies []*nodetest.KeeperProxy
+	c := nodetest.New(t, nodetest.Options{Configure: nodetest.WithKeeperProxies(t, 2, &proxies)})
 	c.Bootstrap()
 	c.WaitReady()
 	su := c.Client(nodetest.RolePath("superuser"), 0, 1)
@@ -328,8 +215,8 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 	}
 	lead()
 	cut := func(closed bool) {
-		for _, g := range gates {
-			g.close(closed)
+		for _, g := range proxies {
+			g.SetCut(closed)
 		}
 	}
 	done, stop := startLoad(t, c)
@@ -375,7 +262,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		return nil
 	})
 	cut(false)
-	waitRekeyFinished(t, c, su)
+	nodetest.WaitRekeyFinished(t, c, su)
 	stop()
 
 	// After another rekey, the cluster waits for the peer again, but not forever. If that peer
@@ -395,15 +282,15 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 		return nil
 	})
 	cut(false)
-	waitRekeyFinished(t, c, su)
+	nodetest.WaitRekeyFinished(t, c, su)
 }
 
 // An operator seals the cluster during a rekey. The rekey then has no effect, however far it
 // had come. Rotations wait for the rekey, and cancelling also ends it.
 func TestSlowRekeyInterrupted(t *testing.T) {
 	t.Parallel()
-	var gates []*blockingProxy
-	c := nodetest.New(t, nodetest.Options{Configure: withKeeperProxies(t, 2, &gates)})
+	var proxies []*nodetest.KeeperProxy
+	c := nodetest.New(t, nodetest.Options{Configure: nodetest.WithKeeperProxies(t, 2, &proxies)})
 	c.Bootstrap()
 	c.WaitReady()
 	su, slow := c.Client(nodetest.RolePath("superuser"), 0, 1), c.Client(nodetest.RolePath("superuser"), 2)
@@ -418,7 +305,7 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 		{"superseded", func() error { _, err := su.CancelRekey(ctx); return err }},
 		{"sealed_by_operator", func() error { return su.ForceSeal(ctx, "") }}, // force does not wait for the Keeper that hangs
 	} {
-		release := gates[1].hold() // the rekey has placed all shares but one
+		release := proxies[1].Hold() // the rekey has placed all shares but one
 		defer release()
 		outcome := make(chan error, 1)
 		go func() { outcome <- slow.Rekey(ctx, types.RekeyRequest{}) }()
@@ -455,7 +342,7 @@ func TestSlowRekeyInterrupted(t *testing.T) {
 	if err := slow.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	waitRekeyFinished(t, c, su)
+	nodetest.WaitRekeyFinished(t, c, su)
 }
 
 func TestSlowRekeyRefusals(t *testing.T) {
@@ -528,7 +415,7 @@ func TestSlowRekeyRefusals(t *testing.T) {
 	}
 	c.Start(other) // two of three are enough
 	c.WaitReady()
-	waitRekeyFinished(t, c, su)
+	nodetest.WaitRekeyFinished(t, c, su)
 
 	// If an operator has sealed the cluster, no peer has keys, and a rekey is refused.
 	if err := su.Seal(ctx, ""); err != nil {
@@ -585,7 +472,7 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 	if err := alone.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	waitRekeyFinished(t, c, alone)
+	nodetest.WaitRekeyFinished(t, c, alone)
 	// The peer starts with the new shares, for its new incarnation.
 	c.Stop(leader)
 	c.Start(leader)
@@ -626,13 +513,13 @@ func TestSlowRekeyAfterRecovery(t *testing.T) {
 // take its place.
 func TestSlowRekeyWhenNoPeerHasNewRootKey(t *testing.T) {
 	t.Parallel()
-	var gates []*blockingProxy
-	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { withKeeperProxies(t, i, &gates)(i, cfg) }})
+	var proxies []*nodetest.KeeperProxy
+	c := nodetest.New(t, nodetest.Options{Configure: func(i int, cfg *node.Config) { nodetest.WithKeeperProxies(t, i, &proxies)(i, cfg) }})
 	c.Bootstrap()
 	c.WaitReady()
 	su := c.Client(nodetest.RolePath("superuser"), 0)
-	for _, g := range gates[3:] { // three Keepers for each peer
-		g.close(true)
+	for _, g := range proxies[3:] { // three Keepers for each peer
+		g.SetCut(true)
 	}
 	if err := su.Rekey(ctx, types.RekeyRequest{}); err != nil {
 		t.Fatal(err)
@@ -648,11 +535,11 @@ func TestSlowRekeyWhenNoPeerHasNewRootKey(t *testing.T) {
 			t.Fatal("it sealed itself, and nobody can take its place")
 		}
 	}
-	for _, g := range gates {
-		g.close(false)
+	for _, g := range proxies {
+		g.SetCut(false)
 	}
 	if err := su.Unseal(ctx, "nexus-1"); err != nil {
 		t.Fatal(err)
 	}
-	waitRekeyFinished(t, c, su)
+	nodetest.WaitRekeyFinished(t, c, su)
 }

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"crypto/rand"
@@ -41,12 +41,12 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Archive.URL = "file://" + dir }})
-	a := openArchive(t, dir)
+	a := nodetest.OpenArchive(t, dir)
 	super := c.Client(nodetest.RolePath("superuser"))
-	put(t, super, "a/1", "before")
+	nodetest.Put(t, super, "a/1", "before")
 	waitShipped(t, c, a)
 	nodetest.Eventually(t, "keys are rotated", func() error { return super.RotateKeys(ctx) })
-	shares := exportRecoveryShares(t, c)
+	shares := nodetest.ExportRecoveryShares(t, c)
 	waitShipped(t, c, a)
 
 	list, err := a.List(ctx, [16]byte{})
@@ -79,7 +79,7 @@ func TestSlowHostileWriterInTheArchive(t *testing.T) {
 	c.Stop(leader)
 	others := c.Client(nodetest.RolePath("superuser"), (leader+1)%3, (leader+2)%3)
 	for i := range 5 {
-		put(t, others, fmt.Sprint("a/", i), "after")
+		nodetest.Put(t, others, fmt.Sprint("a/", i), "after")
 	}
 	nodetest.Eventually(t, "the next leader ships on, and says what it ignores", func() error {
 		status, err := others.Status(ctx)

@@ -1,4 +1,4 @@
-package node_test
+package backup_test
 
 import (
 	"errors"
@@ -20,15 +20,15 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := newShippingCluster(t, dir)
-	put(t, c.Client(nodetest.RolePath("superuser")), "a/b", "x")
-	waitShipped(t, c, openArchive(t, dir))
+	nodetest.Put(t, c.Client(nodetest.RolePath("superuser")), "a/b", "x")
+	waitShipped(t, c, nodetest.OpenArchive(t, dir))
 	for i := range 3 {
 		c.Stop(i)
 		if err := os.RemoveAll(c.DataDir(i)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	startAll(c)
+	nodetest.StartAll(c)
 
 	boot := c.Client("/spike/bootstrap")
 	var hint string
@@ -50,7 +50,7 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 			t.Errorf("not %q, but: %s", words, hint)
 		}
 	}
-	if err := boot.Init(ctx, types.InitRequest{}); errorReason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
+	if err := boot.Init(ctx, types.InitRequest{}); nodetest.ErrorReason(err) != "cluster_in_archive" || !strings.Contains(err.Error(), hint) {
 		t.Error("a new cluster took the place of the one that was lost:", err)
 	}
 	// Even --new-cluster does not overwrite the shares of the Keepers, which are the only keys.
@@ -66,9 +66,9 @@ func TestLostDisksAreNotANewCluster(t *testing.T) {
 			cfg.Archive.RestoreLatest, cfg.DataDir = true, filepath.Join(cfg.DataDir, "new")
 		})
 	}
-	startAll(c)
+	nodetest.StartAll(c)
 	waitAllPeersInSync(t, c)
-	if v := get(t, c.Client(nodetest.RolePath("superuser")), "a/b"); v != "x" {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser")), "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
 }

@@ -1,7 +1,6 @@
-package node_test
+package keymanager_test
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,26 +11,10 @@ import (
 	"filippo.io/age"
 
 	"github.com/spike-ha/spike-ha/api/types"
-	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/node"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
 	"github.com/spike-ha/spike-ha/seal/recoveryfile"
 )
-
-// hasAlarm reports whether this kind of alarm of the cluster is active.
-func hasAlarm(t *testing.T, cl *client.Client, kind string) bool {
-	t.Helper()
-	status, err := cl.Status(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, a := range status.Alarms {
-		if a.Kind == kind {
-			return true
-		}
-	}
-	return false
-}
 
 // writeRecovery creates the recovery files and reports them to the cluster, like spikectl.
 func writeRecovery(t *testing.T, c *nodetest.Cluster) {
@@ -61,13 +44,13 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	su := c.Client(nodetest.RolePath("superuser"))
-	put(t, su, "a/b", "x")
-	if !hasAlarm(t, su, "recovery-missing") {
+	nodetest.Put(t, su, "a/b", "x")
+	if !nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("no alarm while people hold nothing that opens the cluster")
 	}
 	c.StopKeeper(0)
 	c.StopKeeper(1)
-	if err := su.Seal(ctx, ""); errorReason(err) != "last_keys" || !strings.Contains(err.Error(), "1 of 3 Keepers prove their shares now and 2 are needed (keeper-1 is unreachable") {
+	if err := su.Seal(ctx, ""); nodetest.ErrorReason(err) != "last_keys" || !strings.Contains(err.Error(), "1 of 3 Keepers prove their shares now and 2 are needed (keeper-1 is unreachable") {
 		t.Error("the cluster was sealed for ever:", err)
 	}
 	// Two peers are sealed at once, and each counts on the keys of the other.
@@ -82,7 +65,7 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 		wg.Go(func() { errs[i] = su.Seal(ctx, id((leader+1+i)%3)) })
 	}
 	wg.Wait()
-	if errorReason(errs[0]) != "last_keys" && errorReason(errs[1]) != "last_keys" {
+	if nodetest.ErrorReason(errs[0]) != "last_keys" && nodetest.ErrorReason(errs[1]) != "last_keys" {
 		t.Fatal("both of the last peers with keys were sealed:", errs)
 	}
 	last := (leader + 1) % 3
@@ -94,24 +77,24 @@ func TestClusterProtectsLastCopyOfKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := su.Seal(ctx, id(last)); errorReason(err) != "last_keys" {
+	if err := su.Seal(ctx, id(last)); nodetest.ErrorReason(err) != "last_keys" {
 		t.Error("the last peer with keys was sealed:", err)
 	}
-	if err := su.Seal(ctx, ""); errorReason(err) != "last_keys" {
+	if err := su.Seal(ctx, ""); nodetest.ErrorReason(err) != "last_keys" {
 		t.Error("the cluster was sealed, at a peer without keys or with:", err)
 	}
-	if err := c.Client(nodetest.RolePath("superuser"), leader).Seal(ctx, ""); errorReason(err) != "last_keys" {
+	if err := c.Client(nodetest.RolePath("superuser"), leader).Seal(ctx, ""); nodetest.ErrorReason(err) != "last_keys" {
 		t.Error("the cluster was sealed through a peer without keys:", err)
 	}
-	if err := su.RemoveMember(ctx, id(last)); errorReason(err) != "last_keys" {
+	if err := su.RemoveMember(ctx, id(last)); nodetest.ErrorReason(err) != "last_keys" {
 		t.Error("the last peer with keys was removed:", err)
 	}
-	if v := get(t, c.Client(nodetest.RolePath("superuser"), last), "a/b"); v != "x" {
+	if v := nodetest.Get(t, c.Client(nodetest.RolePath("superuser"), last), "a/b"); v != "x" {
 		t.Errorf("read %q", v)
 	}
 
 	writeRecovery(t, c)
-	if hasAlarm(t, su, "recovery-missing") {
+	if nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("the alarm goes on after recovery shares were written")
 	}
 	if err := su.Seal(ctx, ""); err != nil {
@@ -132,16 +115,16 @@ func TestKeysOfLeavingPeersCountAsLast(t *testing.T) {
 	}
 	c.Node(0).PrepareShutdown(ctx)
 	for _, asked := range []int{0, 2} {
-		if err := c.Client(nodetest.RolePath("superuser"), asked).RemoveMember(ctx, "nexus-2"); errorReason(err) != "last_keys" {
+		if err := c.Client(nodetest.RolePath("superuser"), asked).RemoveMember(ctx, "nexus-2"); nodetest.ErrorReason(err) != "last_keys" {
 			t.Errorf("nexus-%d removed the last peer that keeps its keys: %v", asked+1, err)
 		}
 	}
 	c.Node(1).PrepareShutdown(ctx)
-	if err := c.Client(nodetest.RolePath("superuser"), 2).Seal(ctx, ""); errorReason(err) != "last_keys" {
+	if err := c.Client(nodetest.RolePath("superuser"), 2).Seal(ctx, ""); nodetest.ErrorReason(err) != "last_keys" {
 		t.Error("the cluster was sealed while the peers with keys leave:", err)
 	}
 	for _, id := range []string{"nexus-1", "nexus-2"} { // the peer is still leaving after a refusal
-		if err := su.Seal(ctx, id); errorReason(err) != "last_keys" {
+		if err := su.Seal(ctx, id); nodetest.ErrorReason(err) != "last_keys" {
 			t.Errorf("%s was sealed: %v", id, err)
 		}
 	}
@@ -163,7 +146,7 @@ func TestForcedSeal(t *testing.T) {
 	c.WaitReady()
 	c.StopKeeper(0)
 	c.StopKeeper(1)
-	if err := su.Seal(ctx, "nexus-1"); errorReason(err) != "last_keys" {
+	if err := su.Seal(ctx, "nexus-1"); nodetest.ErrorReason(err) != "last_keys" {
 		t.Fatal(err)
 	}
 	if err := su.ForceSeal(ctx, "nexus-1"); err != nil {
@@ -186,15 +169,15 @@ func TestRekeyRequiresNewRecoveryShares(t *testing.T) {
 	}
 	old := status.Peers[0].ShareSet
 	c.StopKeeper(0)
-	if err := su.Rekey(ctx, types.RekeyRequest{}); errorReason(err) != "keepers_missing" || hasAlarm(t, su, "recovery-missing") {
+	if err := su.Rekey(ctx, types.RekeyRequest{}); nodetest.ErrorReason(err) != "keepers_missing" || nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("a rekey without a Keeper, which would end the shares that people hold:", err)
 	}
 	c.StartKeeper(0)
 	nodetest.Eventually(t, "a rekey", func() error { return su.Rekey(ctx, types.RekeyRequest{}) })
-	if !hasAlarm(t, su, "recovery-missing") {
+	if !nodetest.HasAlarm(t, su, "recovery-missing") {
 		t.Error("shares from before a rekey count for the set after it")
 	}
-	if err := c.Client(nodetest.RolePath("recover")).RecoveryWritten(ctx, old); errorReason(err) != "superseded" {
+	if err := c.Client(nodetest.RolePath("recover")).RecoveryWritten(ctx, old); nodetest.ErrorReason(err) != "superseded" {
 		t.Error(err)
 	}
 }
@@ -202,7 +185,7 @@ func TestRekeyRequiresNewRecoveryShares(t *testing.T) {
 // A process can always stop, but the last one with keys warns of the consequences.
 func TestLastPeerWarnsWhenItStops(t *testing.T) {
 	t.Parallel()
-	var log safeBuffer
+	var log nodetest.SafeBuffer
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Log: slog.NewTextHandler(&log, nil)})
 	c.Node(0).PrepareShutdown(ctx)
 	if strings.Contains(log.String(), "last unsealed peer") {
@@ -214,22 +197,4 @@ func TestLastPeerWarnsWhenItStops(t *testing.T) {
 	if !strings.Contains(log.String(), "the last unsealed peer is stopping; do not stop or restart any Keeper") {
 		t.Error(errors.New(log.String()))
 	}
-}
-
-// safeBuffer is a buffer that is safe for concurrent use.
-type safeBuffer struct {
-	mu sync.Mutex
-	b  bytes.Buffer
-}
-
-func (s *safeBuffer) Write(p []byte) (int, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.Write(p)
-}
-
-func (s *safeBuffer) String() string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.String()
 }
