@@ -115,7 +115,7 @@ func (a *Service) detachContext(ctx context.Context, limit time.Duration) (conte
 	return detached, func() { stop(); cancel() }
 }
 
-// runAudited has the door authorise and record q, and then calls do. If the outcome cannot be
+// runAudited has the store authorize and record q, and then calls do. If the outcome cannot be
 // recorded, the caller gets an error and no answer.
 func runAudited[Q, A any](ctx context.Context, a *Service, r store.Request, spec actionSpec[Q], q Q, do func(context.Context, Q) (A, error)) (answer A, err error) {
 	ctx, cancel := a.detachContext(ctx, cmp.Or(spec.timeout, defaultTimeout))

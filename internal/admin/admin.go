@@ -5,7 +5,7 @@
 // The package assumes that the services return errors with the codes of package secret. It
 // guarantees:
 //
-//   - The door (package store) authorises and records an action before the service starts.
+//   - Package store authorizes and records an action before the service starts.
 //   - The outcome is recorded before the answer is sent.
 //   - Values from callers have a bounded length in the audit log.
 package admin
@@ -87,7 +87,7 @@ type AuditSearcher interface {
 	Search(ctx context.Context, q types.AuditSearchRequest, names bool) (types.AuditSearchResponse, error)
 }
 
-// Config has the door and the services of an Service.
+// Config has the store and the services of a Service.
 type Config struct {
 	Store         *store.Store
 	KeyManager    KeyManager
@@ -102,7 +102,7 @@ type Config struct {
 // Service carries out the actions of operators. It is safe for concurrent use.
 type Service struct{ cfg Config }
 
-// New returns an Service.
+// New returns a Service.
 func New(cfg Config) *Service { return &Service{cfg} }
 
 // RecoveryShares returns all shares of the root key unencrypted, as SPIKE's own protocol requires.

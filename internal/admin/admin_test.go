@@ -29,7 +29,7 @@ import (
 
 var ctx = context.Background()
 
-// fixture is an Service with the real door and fake services, which record their calls.
+// fixture is a Service with the real store and fake services, which record their calls.
 type fixture struct {
 	*admin.Service
 	log   fakeAuditLog
@@ -41,8 +41,8 @@ type fixture struct {
 
 func newFixture() *fixture {
 	w := new(fixture)
-	door := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, AuditLog: &w.log, Logger: slog.New(slog.DiscardHandler)})
-	w.Service = admin.New(admin.Config{Store: door, KeyManager: fakeKeyManager{w}, Backup: fakeBackup{w}, Members: fakeMembers{w}, AuditSearcher: fakeAuditSearcher{w},
+	secrets := store.New(store.Config{Machine: fsm.New(fsm.Options{}), Keys: replica.Keys{Seal: seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler)})}, AuditLog: &w.log, Logger: slog.New(slog.DiscardHandler)})
+	w.Service = admin.New(admin.Config{Store: secrets, KeyManager: fakeKeyManager{w}, Backup: fakeBackup{w}, Members: fakeMembers{w}, AuditSearcher: fakeAuditSearcher{w},
 		Status: func(context.Context) types.Status { w.recordCall("status"); return types.Status{Leader: "nexus-1"} }})
 	return w
 }
@@ -198,7 +198,7 @@ func (b fakeBackup) Drill(context.Context, types.JobRequest) (types.DrillRespons
 }
 
 func (b fakeBackup) Schedule(context.Context) (types.SnapshotsResponse, error) {
-	b.w.recordCall("care")
+	b.w.recordCall("schedule")
 	return types.SnapshotsResponse{}, nil
 }
 
@@ -283,7 +283,7 @@ var cases = []struct {
 	{types.RouteKeepersVerify, struct{}{}, readerRoles, "keepers true", "keeper.verify", "?"},
 	{types.RouteAuditSearch, types.AuditSearchRequest{Path: "a/b", Identity: "spiffe://example.org/web", Since: past}, []secret.Role{secret.RoleSuperuser, secret.RoleAuditor},
 		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339)},
-	{types.RouteSnapshots, nil, readerRoles, "care", "snapshot.schedule", "?"},
+	{types.RouteSnapshots, nil, readerRoles, "schedule", "snapshot.schedule", "?"},
 	{types.RouteInit, types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
 		"initialise {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
 	{types.RouteRecover, types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
@@ -512,8 +512,8 @@ func TestActionsContinueAfterCallerDisconnects(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture()
-		door := store.New(store.Config{AuditLog: &w.log})
-		actions := admin.New(admin.Config{Store: door, KeyManager: contextCheckingKeyManager{fakeKeyManager{w}}, Backup: fakeBackup{w},
+		secrets := store.New(store.Config{AuditLog: &w.log})
+		actions := admin.New(admin.Config{Store: secrets, KeyManager: contextCheckingKeyManager{fakeKeyManager{w}}, Backup: fakeBackup{w},
 			Members: fakeMembers{w}}).Actions()
 		at := slices.IndexFunc(actions, func(a admin.Action) bool { return a.Route == types.RouteKeyRotate })
 		expired, cancel := context.WithTimeout(ctx, 0)

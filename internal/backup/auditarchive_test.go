@@ -190,7 +190,7 @@ func TestAuditArchive(t *testing.T) {
 	}
 }
 
-// While the store refuses objects, answers and rotation continue, and the status shows the
+// While the backend refuses objects, answers and rotation continue, and the status shows the
 // problem. A sealed peer ships nothing. Neither case leaves a gap, and neither does a restart.
 func TestSlowAuditShippingResumes(t *testing.T) {
 	t.Parallel()

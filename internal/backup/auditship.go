@@ -102,7 +102,7 @@ func (s *auditShipper) ship(ctx context.Context) error {
 			s.pendingFiles--
 		}
 		err = errors.Join(err, e)
-		// The store would not accept the next file either.
+		// The backend would not accept the next file either.
 		if errors.Is(e, snapshot.ErrUnavailable) || ctx.Err() != nil {
 			break
 		}

@@ -14,27 +14,27 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/quorum"
 )
 
-// An archive may have several stores. The leader compares them, and copies what one of them lacks.
+// An archive may have several backends. The leader compares them, and copies what one of them lacks.
 
 const (
-	// backendRepairInterval is the time between two comparisons of the stores. They list all objects.
+	// backendRepairInterval is the time between two comparisons of the backends. They list all objects.
 	backendRepairInterval = 24 * time.Hour
-	// backendRepairRetryInterval is the same time while a store lags.
+	// backendRepairRetryInterval is the same time while a backend lags.
 	backendRepairRetryInterval = 10 * time.Minute
 	// maxRepairBytes bounds what one comparison copies. Drills and retention wait for it.
 	maxRepairBytes = 1 << 30
 )
 
-// backendSet has the stores of an archive with more than one. All parts of a peer share the bucket, so
-// that each knows at once which store does not answer.
+// backendSet has the backends of an archive with more than one. All parts of a peer share the bucket, so
+// that each knows at once which backend does not answer.
 type backendSet struct {
 	mu         sync.Mutex // guards the rest
 	bucket     *quorum.Bucket
 	comparedAt time.Time              // start of the last comparison, by the system's clock
-	lastResult []types.ArchiveBackend // its result: all stores
+	lastResult []types.ArchiveBackend // its result: all backends
 }
 
-// openBackendSet returns the stores of the archive as one bucket.
+// openBackendSet returns the backends of the archive as one bucket.
 func (b *Service) openBackendSet() (*quorum.Bucket, error) {
 	s := &b.backends
 	s.mu.Lock()
@@ -53,7 +53,7 @@ func (b *Service) openBackendSet() (*quorum.Bucket, error) {
 	return s.bucket, nil
 }
 
-// status returns what is known of each store. A store lags if it lacked something at the last
+// status returns what is known of each backend. A backend lags if it lacked something at the last
 // comparison, or has failed since then.
 func (s *backendSet) status() []types.ArchiveBackend {
 	s.mu.Lock()
@@ -74,17 +74,17 @@ func (s *backendSet) status() []types.ArchiveBackend {
 	return list
 }
 
-// laggingBackends returns the stores that lag.
+// laggingBackends returns the backends that lag.
 func laggingBackends(list []types.ArchiveBackend) []types.ArchiveBackend {
 	return slices.DeleteFunc(slices.Clone(list), func(s types.ArchiveBackend) bool { return s.LaggingSince.IsZero() })
 }
 
-// isRepairDue reports whether the stores should be compared now.
+// isRepairDue reports whether the backends should be compared now.
 func (b *Service) isRepairDue(since time.Duration) bool {
 	return len(SplitBackendURLs(b.cfg.ArchiveURL)) > 1 && (since >= backendRepairInterval || since >= backendRepairRetryInterval && len(laggingBackends(b.backends.status())) > 0)
 }
 
-// repairBackends compares the stores, and copies what some of them lack. It reports whether it could.
+// repairBackends compares the backends, and copies what some of them lack. It reports whether it could.
 func (b *Service) repairBackends(ctx context.Context) bool {
 	began := time.Now()
 	archive, err := b.openArchive()
@@ -94,7 +94,7 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 			var lags []snapshot.ReplicaLag
 			if lags, err = archive.Repair(ctx, wanted, sealCipher{b.seal}, maxRepairBytes); err == nil {
 				b.backends.recordComparison(lags, began, b.now())
-				if len(lags) == 0 { // tells an operator who replaces a store when the next one may go
+				if len(lags) == 0 { // tells an operator who replaces a backend when the next one may go
 					b.log.Info("every archive backend has all objects", "archive", b.ArchiveName())
 				}
 			}
@@ -106,7 +106,7 @@ func (b *Service) repairBackends(ctx context.Context) bool {
 	return err == nil
 }
 
-// recordComparison replaces the result of the last comparison. A store that lagged before has done so since
+// recordComparison replaces the result of the last comparison. A backend that lagged before has done so since
 // then.
 func (s *backendSet) recordComparison(lags []snapshot.ReplicaLag, began, now time.Time) {
 	before := s.status()
@@ -129,7 +129,7 @@ func (s *backendSet) recordComparison(lags []snapshot.ReplicaLag, began, now tim
 	}
 }
 
-// AlarmBackendLagging is on while one of several stores lags.
+// AlarmBackendLagging is on while one of several backends lags.
 const AlarmBackendLagging = "archive-store"
 
 func backendLagAlarm(list []types.ArchiveBackend) types.Alarm {

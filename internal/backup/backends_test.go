@@ -47,7 +47,7 @@ func eachFile(t *testing.T, dir string, replace func(name string) error) {
 	}
 }
 
-// backendFaults are what can be wrong with a store, and what ends it.
+// backendFaults are what can be wrong with a backend, and what ends it.
 var backendFaults = map[string]struct {
 	start, end func(t *testing.T, dir string)
 }{
@@ -90,7 +90,7 @@ var backendFaults = map[string]struct {
 }
 
 // With one of three stores out of order, all that a cluster does with its archive goes on. The
-// status names the store. Afterwards it gets what it lacks.
+// status names the backend. Afterwards it gets what it lacks.
 func TestSlowMultipleArchiveBackends(t *testing.T) {
 	t.Parallel()
 	for name, way := range backendFaults {
@@ -188,7 +188,7 @@ func TestSlowMultipleArchiveBackends(t *testing.T) {
 	}
 }
 
-// waitBackendLag waits until status, alarms and metrics agree on whether a store lags.
+// waitBackendLag waits until status, alarms and metrics agree on whether a backend lags.
 func waitBackendLag(t *testing.T, c *nodetest.Cluster, cl *client.Client, store string, want bool) {
 	t.Helper()
 	nodetest.Eventually(t, fmt.Sprintf("%s lags: %t", store, want), func() error {

@@ -1,21 +1,21 @@
 // Package backup keeps copies of the cluster's state in an archive, proves that they can be
 // restored, and restores them.
 //
-// Backup is the service of a running peer. The leader, while it has its keys, ships the log, makes
+// Service runs in a running peer. The leader, while it has its keys, ships the log, makes
 // snapshots, drills them, and deletes old ones according to the retention settings. Every peer
 // ships its own audit log. When an operator asks for it, any peer can drill, export, or restore an
 // archived state into the running cluster.
 //
-// ColdStart begins a cluster from the archive after all peers have lost their disks. Reading opens
+// ColdStart begins a cluster from the archive after all peers have lost their disks. ReadOptions opens
 // an archive with recovery shares, without a cluster.
 //
 // The package assumes that the object store may fail, and may lose, alter or add objects. It
 // guarantees:
 //
-//   - Data from the store is authenticated before it is used.
-//   - No plaintext goes to the store.
+//   - Data from the backend is authenticated before it is used.
+//   - No plaintext goes to the backend.
 //   - No write of a client waits for the archive.
-//   - A peer of a rehearsal changes nothing in the store.
+//   - A peer of a rehearsal changes nothing in the backend.
 package backup
 
 import (
@@ -58,11 +58,11 @@ type Log interface {
 	Entries(after uint64, maxBytes int) (entries []snapshot.LogEntry, through uint64, err error)
 }
 
-// Config has the settings of a Backup and the other parts of its peer.
+// Config has the settings of a Service and the other parts of its peer.
 type Config struct {
 	PeerID     string // id of this peer
-	ArchiveURL string // address of the archive, or of its stores; empty if there is none
-	Quorum     int    // number of stores that must have what is archived; 0 means a majority
+	ArchiveURL string // address of the archive, or of its backends; empty if there is none
+	Quorum     int    // number of backends that must have what is archived; 0 means a majority
 	SpoolDir   string // directory for encrypted temporary files
 	AuditDir   string
 	// RotateAudit closes the current audit file if it has records. It is called once in AuditRotateInterval.
@@ -110,13 +110,13 @@ type Service struct {
 	auditStatus     atomic.Pointer[types.AuditArchiveStatus]
 	restoreMu       sync.Mutex          // held while this peer plans or carries out a restore into the cluster
 	foreignClusters foreignClusterCache // other clusters in the archive
-	backends        backendSet          // the stores of the archive, if it has more than one
+	backends        backendSet          // the backends of the archive, if it has more than one
 
 	newerIncarnation atomic.Pointer[newerIncarnation] // nil unless the last check found a higher incarnation
 	auditList        auditListCache                   // archived audit files, for searches
 }
 
-// New returns a Backup. All work ends with ctx.
+// New returns a Service. All work ends with ctx.
 func New(ctx context.Context, cfg Config) *Service {
 	return &Service{cfg: cfg, replica: cfg.Replica, seal: cfg.Seal, auditor: cfg.Auditor, log: cfg.Logger, now: cfg.Now, ctx: ctx}
 }
@@ -163,7 +163,7 @@ func (b *Service) readSealState(ctx context.Context) (seal.State, error) {
 	return replica.SealState(view), nil
 }
 
-// openArchive opens the configured archive. In a rehearsal, its stores refuse every change.
+// openArchive opens the configured archive. In a rehearsal, its backends refuse every change.
 func (b *Service) openArchive() (*snapshot.Archive, error) {
 	if err := os.MkdirAll(b.cfg.SpoolDir, 0o700); err != nil {
 		return nil, err

@@ -30,10 +30,10 @@ type ColdStart struct {
 	KeyManager *keymanager.Manager
 	Peers      []cluster.Peer // peers that will form the cluster
 
-	// isProbed means that the store was checked for its support of claims. Only the goroutine that
+	// isProbed means that the backend was checked for its support of claims. Only the goroutine that
 	// calls Read uses it.
 	isProbed        bool
-	claimSupportErr error // error if the store does not support claims
+	claimSupportErr error // error if the backend does not support claims
 
 	mu              sync.Mutex   // guards what follows
 	candidateStates []seal.State // states whose shares would open the archive, while this peer waits for them
@@ -99,7 +99,7 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 	}
 	a, err := r.loadStateWithKeys(ctx, o)
 	if err != nil {
-		// If the store is only unavailable, keep the keys. Otherwise people would have to give
+		// If the backend is only unavailable, keep the keys. Otherwise people would have to give
 		// their shares again.
 		if !errors.Is(err, snapshot.ErrUnavailable) {
 			b.seal.Lock()
@@ -193,7 +193,7 @@ func (c *ColdStart) checkCanStartIncarnation(ctx context.Context, archive *snaps
 	return nil
 }
 
-// checkClaimSupport checks once whether the store supports exclusive claims, so that only one peer can begin an
+// checkClaimSupport checks once whether the backend supports exclusive claims, so that only one peer can begin an
 // incarnation.
 func (c *ColdStart) checkClaimSupport(ctx context.Context, archive *snapshot.Archive) error {
 	if !c.isProbed {

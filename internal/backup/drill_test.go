@@ -268,17 +268,17 @@ func objectNames(t *testing.T, a *snapshot.Archive, kind snapshot.Kind) (names [
 // waitForDrills waits until n drills are recorded.
 func waitForDrills(t *testing.T, cl *client.Client, n int) types.SnapshotsResponse {
 	t.Helper()
-	var care types.SnapshotsResponse
+	var schedule types.SnapshotsResponse
 	nodetest.Eventually(t, fmt.Sprintf("%d drills", n), func() (err error) {
-		if care, err = cl.Snapshots(ctx); err == nil && len(care.Drills) < n {
-			err = fmt.Errorf("%d drills", len(care.Drills))
+		if schedule, err = cl.Snapshots(ctx); err == nil && len(schedule.Drills) < n {
+			err = fmt.Errorf("%d drills", len(schedule.Drills))
 		}
 		return err
 	})
-	if len(care.Drills) > n {
-		t.Fatalf("%d drills instead of %d", len(care.Drills), n)
+	if len(schedule.Drills) > n {
+		t.Fatalf("%d drills instead of %d", len(schedule.Drills), n)
 	}
-	return care
+	return schedule
 }
 
 func ptr[T any](v T) *T { return &v }
@@ -298,9 +298,9 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		t.Fatalf("%d snapshots", n)
 	}
 	clock.Advance(2 * time.Minute) // a new leader needs some time; the first drill is due at once
-	care := waitForDrills(t, super, 1)
-	if d := care.Drills[0]; !d.OK || care.NextDrill == nil || care.NextDrill.Sub(d.Time) != time.Hour {
-		t.Fatalf("%+v", care)
+	schedule := waitForDrills(t, super, 1)
+	if d := schedule.Drills[0]; !d.OK || schedule.NextDrill == nil || schedule.NextDrill.Sub(d.Time) != time.Hour {
+		t.Fatalf("%+v", schedule)
 	}
 	nodetest.Eventually(t, "what may go has gone", func() error {
 		if left := objectNames(t, a, snapshot.KindSnapshot); len(left) != 1 {
@@ -341,8 +341,8 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 		}
 		return nil
 	})
-	care = waitForDrills(t, super, 3)
-	if d := care.Drills[0]; !d.OK || d.Peer != fmt.Sprintf("nexus-%d", next+1) {
+	schedule = waitForDrills(t, super, 3)
+	if d := schedule.Drills[0]; !d.OK || d.Peer != fmt.Sprintf("nexus-%d", next+1) {
 		t.Fatalf("%+v", d)
 	}
 
@@ -375,9 +375,9 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	c.Stop(before)
 	c.Start(before)
 	c.WaitReady()
-	care = nodetest.GetSchedule(t, c.Client(nodetest.RolePath("operator"), before))
-	if care.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || care.DrillSeconds != 3600 || len(care.Drills) != 6 {
-		t.Fatalf("%+v", care)
+	schedule = nodetest.GetSchedule(t, c.Client(nodetest.RolePath("operator"), before))
+	if schedule.Retention != (types.Retention{Minimum: 1, Hourly: 1}) || schedule.DrillSeconds != 3600 || len(schedule.Drills) != 6 {
+		t.Fatalf("%+v", schedule)
 	}
 	if _, err := super.PutSettings(ctx, types.SettingsRequest{ArchiveDrillSeconds: ptr(uint64(0))}); err != nil {
 		t.Fatal(err)
@@ -385,8 +385,8 @@ func TestLongScheduledDrillsAndRetention(t *testing.T) {
 	if _, err := super.PutSettings(ctx, types.SettingsRequest{MaxVersions: ptr(uint32(7))}); err != nil { // this change leaves the other settings unchanged
 		t.Fatal(err)
 	}
-	if care = nodetest.GetSchedule(t, super); care.NextDrill != nil || care.Retention.Minimum != 1 || care.DrillSeconds != 0 {
-		t.Fatalf("%+v", care)
+	if schedule = nodetest.GetSchedule(t, super); schedule.NextDrill != nil || schedule.Retention.Minimum != 1 || schedule.DrillSeconds != 0 {
+		t.Fatalf("%+v", schedule)
 	}
 }
 
@@ -427,17 +427,17 @@ func TestSlowDrillFindsWhatIsMissing(t *testing.T) {
 	}
 }
 
-// A store that hangs cannot delay a drill beyond its time limit, and a cancelled drill is not
-// recorded. A store that forbids deletion is a state, and not a repeated error.
+// A backend that hangs cannot delay a drill beyond its time limit, and a canceled drill is not
+// recorded. A backend that forbids deletion is a state, and not a repeated error.
 func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 	t.Parallel()
 	server := s3server.Start(t)
 	proxy := server.Proxy(t, 1)
-	server.Bucket(t, "care")
+	server.Bucket(t, "schedule")
 	clock := &nodetest.Clock{}
 	// One peer and no scheduled drills: a new leader would prune again, and a schedule would add drills.
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) {
-		cfg.Archive.URL, cfg.Now = proxy.URL("care"), clock.Now
+		cfg.Archive.URL, cfg.Now = proxy.URL("schedule"), clock.Now
 	}})
 	super := c.Client(nodetest.RolePath("superuser"))
 	settings := types.SettingsRequest{KeepMinimum: ptr(uint32(1)), ArchiveDrillSeconds: ptr(uint64(0))}
@@ -491,8 +491,8 @@ func TestSlowRetentionWithBackendThatForbidsDeletes(t *testing.T) {
 		}
 		return err
 	})
-	if care := nodetest.GetSchedule(t, super); len(care.Drills) != 2 || !care.Drills[0].OK || care.Drills[1].ID != refused.ID {
-		t.Fatalf("what was given up is on record: %+v", care.Drills)
+	if schedule := nodetest.GetSchedule(t, super); len(schedule.Drills) != 2 || !schedule.Drills[0].OK || schedule.Drills[1].ID != refused.ID {
+		t.Fatalf("what was given up is on record: %+v", schedule.Drills)
 	}
 	var pruned *types.PruneResult
 	nodetest.Eventually(t, "the refusal is shown", func() error {

@@ -24,7 +24,7 @@ func (b *Service) isRehearsal() bool {
 	return b.cfg.Rehearsal || rehearsal.IsIncarnation(incarnation)
 }
 
-// checkWritable guards every store that this peer opens.
+// checkWritable guards every backend that this peer opens.
 func (b *Service) checkWritable() error {
 	if b.isRehearsal() {
 		return errRehearsal
@@ -71,7 +71,7 @@ func (b *Service) runSupersededCheck() {
 			}
 		}
 		ctx, cancel := b.contextWhile(b.ctx, b.isUnsealedLeader)
-		// The shipper reports a store that fails. The last finding stays meanwhile.
+		// The shipper reports a backend that fails. The last finding stays meanwhile.
 		if higher, err := b.findNewerIncarnation(ctx, archive); err == nil {
 			// The failed drill shows on all peers. Its record also reaches the archive, so that a
 			// restore can tell that this cluster was alive, even if no client writes.

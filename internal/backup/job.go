@@ -8,11 +8,11 @@ import (
 )
 
 // job is work that may outlast the requests for it. It continues when a request ends. Another
-// request with the same id waits for the same result. Only one errand runs at a time.
+// request with the same id waits for the same result. Only one job runs at a time.
 type job[R any] struct {
 	mu     sync.Mutex
 	id     [16]byte
-	done   chan struct{} // closed when the last errand ended; nil if there was none
+	done   chan struct{} // closed when the last job ended; nil if there was none
 	result R             // valid when done is closed
 	err    error
 }
@@ -28,7 +28,7 @@ func (e *job[R]) startOrWait(ctx context.Context, id [16]byte, start func(func()
 	case <-done:
 		e.mu.Lock()
 		defer e.mu.Unlock()
-		if e.id != id { // this errand ended, and the next one has started
+		if e.id != id { // this job ended, and the next one has started
 			return result, false, nil
 		}
 		return e.result, true, e.err

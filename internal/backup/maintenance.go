@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot"
 )
 
-// The leader looks after the archive. It runs drills when they are due, and applies retention after
+// The leader maintains the archive. It runs drills when they are due, and applies retention after
 // each successful one.
 
 const (
@@ -88,7 +88,7 @@ func (b *Service) runDrillsAndRetention() {
 	var since time.Time    // start of this peer's leadership
 	var failed time.Time   // time of the last drill that could not start
 	var prunedAfter uint64 // index of the last drill after which retention was applied
-	var compared time.Time // time of the last comparison of the stores
+	var compared time.Time // time of the last comparison of the backends
 	for wait.Sleep(b.ctx, maintenanceInterval) {
 		if !b.isUnsealedLeader() {
 			since, prunedAfter, compared = time.Time{}, 0, time.Time{}
@@ -132,7 +132,7 @@ func LastDrill(view *fsm.View) *fsmpb.Drill {
 	return list[len(list)-1]
 }
 
-// isUnsealedLeader reports whether this peer looks after the archive.
+// isUnsealedLeader reports whether this peer maintains the archive.
 func (b *Service) isUnsealedLeader() bool { return b.replica.IsLeader() && !b.auditor.Sealed() }
 
 // contextWhile returns a context that ends soon after holds returns false.

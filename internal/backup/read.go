@@ -51,7 +51,7 @@ type Report struct {
 	Versions     int
 	Policies     int
 	DataHash     [32]byte // hash of secrets and policies
-	// NewestObjectTime is the time at which the newest object of the cluster was stored, by the store's clock.
+	// NewestObjectTime is the time at which the newest object of the cluster was stored, by the backend's clock.
 	// An archive cannot tell whether later objects were deleted.
 	NewestObjectTime time.Time
 	Objects          []snapshot.ObjectInfo // all objects of the cluster
@@ -149,7 +149,7 @@ func (r *ReadOptions) readKeyring(ctx context.Context, item snapshot.ObjectInfo)
 	return st, pb, err
 }
 
-// canSkipKeyring reports whether a keyring may be passed over after err. If the store did not answer, an
+// canSkipKeyring reports whether a keyring may be passed over after err. If the backend did not answer, an
 // older keyring would hide newer objects.
 func canSkipKeyring(err error) bool {
 	return !errors.Is(err, snapshot.ErrUnavailable) && !errors.Is(err, snapshot.ErrForbidden) && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded)

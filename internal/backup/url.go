@@ -33,10 +33,10 @@ func parseArchiveURL(text string) (dir string, bucket *url.URL, prefix string, e
 	return "", nil, "", fmt.Errorf("unsupported archive scheme %.20q; use file:///DIRECTORY or s3://BUCKET/PREFIX", u.Scheme+"://")
 }
 
-// SplitBackendURLs returns the addresses of the stores of an archive. A comma in an address is written %2C.
+// SplitBackendURLs returns the addresses of the backends of an archive. A comma in an address is written %2C.
 func SplitBackendURLs(where string) []string { return strings.Split(where, ",") }
 
-// BackendName returns the address of a store for people. Of its options it keeps the endpoint, because
+// BackendName returns the address of a backend for people. Of its options it keeps the endpoint, because
 // stores may have buckets of the same name.
 func BackendName(store string) string {
 	name, options, _ := strings.Cut(store, "?")
@@ -47,13 +47,13 @@ func BackendName(store string) string {
 }
 
 // OpenArchive opens the archive at an address: file:///DIRECTORY, or s3://BUCKET/PREFIX?options (see
-// package s3), or several of them, joined by commas. Of these, a majority must work. Open stores large
+// package s3), or several of them, joined by commas. Of these, a majority must work. OpenArchive stores large
 // objects temporarily in the directory spool.
 func OpenArchive(ctx context.Context, where, spool string) (*snapshot.Archive, error) {
 	return openGuardedArchive(ctx, where, spool, func() error { return nil })
 }
 
-// openGuardedArchive is Open for an archive that is written only while checkWritable returns nil.
+// openGuardedArchive is OpenArchive for an archive that is written only while checkWritable returns nil.
 func openGuardedArchive(ctx context.Context, where, spool string, mayWrite func() error) (*snapshot.Archive, error) {
 	list, err := openBackends(ctx, where, mayWrite)
 	if err != nil {
@@ -86,7 +86,7 @@ func openBackends(ctx context.Context, where string, mayWrite func() error) (lis
 	return list, nil
 }
 
-// ProbeBackend finds out what the store of an archive supports, and what these credentials may do there.
+// ProbeBackend finds out what the backend of an archive supports, and what these credentials may do there.
 // It only works for buckets.
 func ProbeBackend(ctx context.Context, where string) (s3.Capabilities, error) {
 	if len(SplitBackendURLs(where)) > 1 {

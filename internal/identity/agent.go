@@ -70,7 +70,7 @@ func watchAgent(ctx context.Context, socket string, own func(spiffeid.ID) bool, 
 }
 
 // run watches until ctx ends. The library gives up a watch when an agent that shuts down calls it
-// cancelled.
+// canceled.
 func (a *agentWatcher) run(ctx context.Context) {
 	defer close(a.done)
 	for ctx.Err() == nil {
@@ -150,7 +150,7 @@ func (a *agentWatcher) recordResult(refusal error, problem string) {
 }
 
 // waitForFirstSVID waits for the first SVID of this process. It returns an error as soon as the agent gives the
-// process other identities, and for an impatient caller also when the agent gives it none.
+// process other identities, and for a caller with failFast also when the agent gives it none.
 func (a *agentWatcher) waitForFirstSVID(ctx context.Context, failFast bool) error {
 	for {
 		a.mu.Lock()

@@ -85,8 +85,8 @@ func TestWhichAnswersEndTheFirstWait(t *testing.T) {
 	}{
 		"another identity":    {sendSVIDs("/other"), false, false},
 		"no entry":            {sendError(codes.PermissionDenied), false, true},
-		"no entry, impatient": {sendError(codes.PermissionDenied), true, false},
-		"away, impatient":     {sendError(codes.Unavailable), true, true},
+		"no entry, fail fast": {sendError(codes.PermissionDenied), true, false},
+		"away, fail fast":     {sendError(codes.Unavailable), true, true},
 	} {
 		a, _ := newUnconnectedWatcher()
 		c.event(a)

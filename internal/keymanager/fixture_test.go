@@ -28,15 +28,15 @@ var ctx = context.Background()
 // and its Keepers are in memory. It needs no cluster, network or certificate.
 type testPeer struct {
 	*keymanager.Manager
-	t       *testing.T
-	world   *fixture
-	seal    *seal.Seal
-	door    *fakeStore
-	turns   timeslice.Scheduler
-	dir     string
-	members atomic.Pointer[[]keymanager.MemberKeyStatus] // reports of the other members, set by the test
-	halt    func()                                       // ends the loops, and leaves the keys
-	stop    func()
+	t         *testing.T
+	world     *fixture
+	seal      *seal.Seal
+	store     *fakeStore
+	scheduler timeslice.Scheduler
+	dir       string
+	members   atomic.Pointer[[]keymanager.MemberKeyStatus] // reports of the other members, set by the test
+	halt      func()                                       // ends the loops, and leaves the keys
+	stop      func()
 	// afterReport, if set, runs once, after the members have reported.
 	afterReport atomic.Pointer[func()]
 	// noKeys, if set, makes the test fail when the peer gets keys.
@@ -78,7 +78,7 @@ func (w *fixture) start(t *testing.T, dir string) *testPeer {
 	t.Helper()
 	ctx, cancel := context.WithCancel(ctx)
 	keys := seal.New(seal.Config{Logger: slog.New(slog.DiscardHandler), KeeperTimeout: time.Minute})
-	p := &testPeer{t: t, world: w, seal: keys, door: &fakeStore{machine: w.log.machine, seal: keys}, dir: dir}
+	p := &testPeer{t: t, world: w, seal: keys, store: &fakeStore{machine: w.log.machine, seal: keys}, dir: dir}
 	p.setMembers()
 	var keepers []keymanager.Keeper
 	for _, k := range w.keepers {
@@ -87,7 +87,7 @@ func (w *fixture) start(t *testing.T, dir string) *testPeer {
 	nothing := func(context.Context) error { return nil }
 	var err error
 	p.Manager, err = keymanager.New(ctx, keymanager.Config{PeerID: "nexus-1", DataDir: dir, Replica: replica.New(w.log, w.log.machine, time.Now), Seal: p.seal, Keepers: keepers,
-		Store: p.door, Members: p, Transport: fakeLink{}, Scheduler: &p.turns, Incarnation: func() uint64 { return 1 }, CheckMayUnseal: func() error { return nil }, BeforeServing: p.beforeOpening, CheckInitAllowed: nothing,
+		Store: p.store, Members: p, Transport: fakeLink{}, Scheduler: &p.scheduler, Incarnation: func() uint64 { return 1 }, CheckMayUnseal: func() error { return nil }, BeforeServing: p.beforeOpening, CheckInitAllowed: nothing,
 		KeeperRefillInterval: time.Hour, Now: w.now, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
@@ -113,14 +113,14 @@ func (p *testPeer) beforeOpening(context.Context) error {
 	return nil
 }
 
-// newUnsealedPeer starts a peer and initialises the cluster.
+// newUnsealedPeer starts a peer and initializes the cluster.
 func newUnsealedPeer(t *testing.T) *testPeer {
 	t.Helper()
 	p := newFixture(t).start(t, t.TempDir())
 	if err := p.Initialize(ctx, types.InitRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if p.door.Sealed() {
+	if p.store.Sealed() {
 		t.Fatal("it was initialised, and does not serve")
 	}
 	return p
@@ -141,7 +141,7 @@ func (p *testPeer) KeyStatuses() []keymanager.MemberKeyStatus {
 	if after := p.afterReport.Swap(nil); after != nil {
 		defer (*after)()
 	}
-	self := keymanager.MemberKeyStatus{ID: "nexus-1", IsVoter: true, IsServing: !p.door.Sealed(), Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}}
+	self := keymanager.MemberKeyStatus{ID: "nexus-1", IsVoter: true, IsServing: !p.store.Sealed(), Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}}
 	if set, ok := p.seal.ShareSetInUse(); ok {
 		self.ShareSet = hex.EncodeToString(set[:])
 	}

@@ -35,7 +35,7 @@ func (c *Manager) Initialize(ctx context.Context, q types.InitRequest) error {
 	if err != nil {
 		return initializeError(err)
 	}
-	// The cluster is initialised now, even if this peer cannot serve yet.
+	// The cluster is initialized now, even if this peer cannot serve yet.
 	if err := c.startServing(ctx); err != nil {
 		c.log.Warn("initialized the cluster, but this peer is not serving yet; retrying", "error", err)
 	}

@@ -61,7 +61,7 @@ type healthCheck struct {
 	err           error
 
 	statusOnce sync.Once
-	statuses   []keeperStatus // one for each report; see keepers.fetchStatuses
+	statuses   []keeperStatus // one for each report; see keeperMonitor.fetchStatuses
 }
 
 // wasSealed reports whether this peer had no keys during the check.

@@ -2,7 +2,7 @@
 // shares, and follows the cluster's keyring. It drops them when an operator seals the cluster or
 // the peer. It also gives Keepers their shares again, and rotates and replaces keys.
 //
-// The package assumes that the state machine calls Changed for each change, and that the door
+// The package assumes that the state machine calls Changed for each change, and that the store
 // serves only while it is open. It guarantees:
 //
 //   - Keys are dropped while the entry that seals the cluster is applied. So this peer serves no
@@ -88,7 +88,7 @@ type Config struct {
 	// CheckMayUnseal returns an error if this peer may not have keys, for example because it is no longer a
 	// member.
 	CheckMayUnseal func() error
-	// BeforeServing is called each time before the door opens. The door stays closed if it returns
+	// BeforeServing is called each time before the store opens. The store stays closed if it returns
 	// an error.
 	BeforeServing func(context.Context) error
 	// CheckInitAllowed returns an error if the cluster should not get a root key.

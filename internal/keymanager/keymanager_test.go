@@ -41,13 +41,13 @@ func TestPeerUnsealsAndRefillsKeepers(t *testing.T) {
 	p := newUnsealedPeer(t)
 	p.stop()
 	again := p.world.start(t, p.dir)
-	again.eventually("it serves", func() bool { return !again.door.Sealed() })
+	again.eventually("it serves", func() bool { return !again.store.Sealed() })
 	k := p.world.keepers[0]
 	k.restart()
 	again.eventually("the Keeper has its share", func() bool { slots, _ := k.ListShares(ctx); return len(slots) == 1 })
 }
 
-// When the entry that seals the cluster is applied, the keys are dropped and the door is closed.
+// When the entry that seals the cluster is applied, the keys are dropped and the store is closed.
 // After an operator unseals the cluster, both return.
 func TestSealOfTheCluster(t *testing.T) {
 	t.Parallel()
@@ -55,13 +55,13 @@ func TestSealOfTheCluster(t *testing.T) {
 	if err := p.SetSealed(ctx, true, types.SealRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if !p.seal.IsSealed() || !p.door.Sealed() {
+	if !p.seal.IsSealed() || !p.store.Sealed() {
 		t.Fatal("it was acknowledged, and keys are here")
 	}
 	if err := p.SetSealed(ctx, false, types.SealRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	p.eventually("it serves", func() bool { return !p.door.Sealed() })
+	p.eventually("it serves", func() bool { return !p.store.Sealed() })
 }
 
 // The seal of one peer outlasts a restart, until an operator removes it.
@@ -74,13 +74,13 @@ func TestSealOfOnePeerOutlastsTheProcess(t *testing.T) {
 	p.stop()
 	again := p.world.start(t, p.dir)
 	again.eventually("it says why", func() bool { return strings.Contains(again.MissingKeysReason(), "an operator sealed this peer") })
-	if !again.door.Sealed() || again.CheckPeerNotSealed() == nil {
+	if !again.store.Sealed() || again.CheckPeerNotSealed() == nil {
 		t.Fatal("a restart opened it")
 	}
 	if err := again.SetSealed(ctx, false, types.SealRequest{Peer: "nexus-1"}); err != nil {
 		t.Fatal(err)
 	}
-	again.eventually("it serves", func() bool { return !again.door.Sealed() })
+	again.eventually("it serves", func() bool { return !again.store.Sealed() })
 }
 
 // The seal of a peer and its end are acknowledged only when they are on the disk.
@@ -125,7 +125,7 @@ func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
 	t.Parallel()
 	p := newUnsealedPeer(t)
 	other := p.world.start(t, t.TempDir())
-	other.eventually("it serves", func() bool { return !other.door.Sealed() })
+	other.eventually("it serves", func() bool { return !other.store.Sealed() })
 	other.halt()
 	p.setMembers(keymanager.MemberKeyStatus{ID: "nexus-2", IsServing: true, ShareSet: "previous", Keepers: []string{"keeper-1", "keeper-2", "keeper-3"}})
 	if err := p.Rekey(ctx, types.RekeyRequest{ID: types.NewID()}); err != nil {
@@ -136,15 +136,15 @@ func TestRecoverySharesOfAPeerThatIsBehind(t *testing.T) {
 	}
 }
 
-// The status of the keys counts all records, in turns with other long requests.
+// The status of the keys counts all records, in time slices, alternating with other long requests.
 func TestKeyStatusIsTimeSliced(t *testing.T) {
 	t.Parallel()
 	p := newUnsealedPeer(t)
-	err := p.turns.RunSlice(ctx, "another", func() {
+	err := p.scheduler.RunSlice(ctx, "another", func() {
 		short, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
 		defer cancel()
 		if keys, err := p.KeyStatus(short); err == nil {
-			t.Errorf("it took no turn: %+v", keys)
+			t.Errorf("it ran without a time slice: %+v", keys)
 		}
 	})
 	if err != nil {
@@ -246,7 +246,7 @@ func TestRecoveryShares(t *testing.T) {
 			t.Fatalf("share %d: %+v, %v", s.Index, answer, err)
 		}
 	}
-	if again.door.Sealed() {
+	if again.store.Sealed() {
 		t.Fatal("the shares were taken, and it does not serve")
 	}
 	for _, k := range p.world.keepers {
@@ -306,7 +306,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 	if err := rekey(types.RekeyRequest{Keepers: []string{"keeper-1", "keeper-9"}}); secret.CodeOf(err) != secret.CodeInvalid {
 		t.Errorf("a Keeper that it does not know: %v", err)
 	}
-	if now, err := p.KeyStatus(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil || p.door.Sealed() {
+	if now, err := p.KeyStatus(ctx); err != nil || now.ShareSet.ID != keys.ShareSet.ID || now.Pending != nil || p.store.Sealed() {
 		t.Errorf("something was changed: %+v, %v", now, err)
 	}
 	if err := p.SetSealed(ctx, true, types.SealRequest{}); err != nil {

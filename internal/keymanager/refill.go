@@ -10,7 +10,7 @@ import (
 	"github.com/spike-ha/spike-ha/seal"
 )
 
-// keeperCheckInterval is the time between two checks by the peer that looks after the Keepers. A check
+// keeperCheckInterval is the time between two checks by the peer that checks the Keepers. A check
 // costs each Keeper one proof. A restarted Keeper gets its share again within about this time.
 const keeperCheckInterval = 2 * time.Second
 
@@ -29,7 +29,7 @@ func (c *Manager) runKeeperRefill() {
 		set, hasKeys := c.seal.ShareSetInUse()
 		canRefill := hasKeys && !st.Sealed && st.Committed != nil && set == st.Committed.ID
 		if st.Committed == nil || !c.replica.IsLeader() && !(canRefill && c.isLeaderMissingKey(set)) {
-			c.updateRosterAlarm(nil) // another peer looks after the Keepers
+			c.updateRosterAlarm(nil) // another peer checks the Keepers
 			continue
 		}
 		l, err := c.keepers.checkSince(c.ctx, c.now())

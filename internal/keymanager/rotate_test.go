@@ -30,7 +30,7 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 	p.apply(&fsmpb.Command{Op: &fsmpb.Command_PutPolicy{PutPolicy: &fsmpb.PutPolicy{Token: token[:], Body: body}}})
 	previous := p.world.log.machine.View()
 	restore := sync.OnceFunc(func() { p.restore(previous) })
-	p.door.beforeArchiving.Store(&restore)
+	p.store.beforeArchiving.Store(&restore)
 
 	if err := p.RotateKeys(ctx, types.RotateRequest{Purposes: []string{"data"}}); err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestKeyOfRestoredRecordIsNotArchived(t *testing.T) {
 
 	p.stop()
 	again := p.world.start(t, p.dir)
-	again.eventually("it serves", func() bool { return !again.door.Sealed() })
+	again.eventually("it serves", func() bool { return !again.store.Sealed() })
 	body = slices.Collect(p.world.log.machine.View().Policies())[0].Body
 	if _, err := (replica.Keys{Seal: again.seal}).Decrypt(replica.KindPolicy, token, 0, body); err != nil {
 		t.Errorf("after a restart, the restored record does not decrypt: %v", err)

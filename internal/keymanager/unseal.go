@@ -14,8 +14,8 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// dropKeys seals this peer. It wipes the collected recovery shares, drops the keys, and closes the door.
-// In this order, the shares cannot bring the keys back, and the keys cannot open the door again.
+// dropKeys seals this peer. It wipes the collected recovery shares, drops the keys, and closes the store.
+// In this order, the shares cannot bring the keys back, and the keys cannot open the store again.
 func (c *Manager) dropKeys() {
 	c.shareCollector.Close()
 	c.seal.Lock()
@@ -23,7 +23,7 @@ func (c *Manager) dropKeys() {
 }
 
 // syncKeyring starts to use the keyring of the newest view, without any request to others. If the root
-// key does not open the keyring, follow drops the keys, and the peer asks the Keepers.
+// key does not open the keyring, syncKeyring drops the keys, and the peer asks the Keepers.
 func (c *Manager) syncKeyring() error {
 	c.keyringMu.Lock()
 	err := c.seal.ReloadKeyring(replica.SealState(c.replica.View()))
@@ -99,7 +99,7 @@ func (c *Manager) readStateForUnseal(ctx context.Context) (seal.State, error) {
 	return st, err
 }
 
-// startServing opens the door after keys have arrived. The unsealing loop repeats it until it succeeds.
+// startServing opens the store after keys have arrived. The unsealing loop repeats it until it succeeds.
 func (c *Manager) startServing(ctx context.Context) error {
 	if err := c.syncKeyring(); err != nil { // the keyring may have changed while the keys were fetched
 		return err
@@ -125,7 +125,7 @@ func (c *Manager) startServing(ctx context.Context) error {
 }
 
 // UnsealFromArchive opens a keyring from an archive, before there is a cluster. It uses the shares that
-// Collect stored, or else the shares of the Keepers.
+// CollectShare stored, or else the shares of the Keepers.
 func (c *Manager) UnsealFromArchive(ctx context.Context, st seal.State) error {
 	err := c.seal.UnsealWith(st, c.shareCollector)
 	var few *seal.NotEnoughSharesError

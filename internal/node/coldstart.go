@@ -35,7 +35,7 @@ func (o coldStartOrigin) Claim(ctx context.Context, a cluster.ColdStartAttempt) 
 	return o.n.coldStart.Claim(ctx, a)
 }
 
-// adminKeyManager is custody for operators. Until a cold start has formed the cluster, recovery shares
+// adminKeyManager is the key manager for operators. Until a cold start has formed the cluster, recovery shares
 // serve to open the archive.
 type adminKeyManager struct {
 	*keymanager.Manager

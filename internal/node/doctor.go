@@ -42,7 +42,7 @@ type Finding struct {
 const diagnoseTimeout = 5 * time.Second
 
 // Diagnose checks whether this machine and these settings suit a peer. The peer may run meanwhile. The
-// caller has the user, the network and the files of the peer. Examine writes and removes one file in
+// caller has the user, the network and the files of the peer. Diagnose writes and removes one file in
 // the data directory, and small objects in the store of the archive.
 func Diagnose(ctx context.Context, cfg Config) []Finding {
 	e := &doctor{ctx: ctx, cfg: cfg}

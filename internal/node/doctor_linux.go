@@ -2,7 +2,7 @@ package node
 
 import "golang.org/x/sys/unix"
 
-// clockSyncStatus reports whether the system synchronises its clock with others.
+// clockSyncStatus reports whether the system synchronizes its clock with others.
 func clockSyncStatus() (synchronized, known bool) {
 	const unsynchronized = 0x40 // STA_UNSYNC
 	var clock unix.Timex

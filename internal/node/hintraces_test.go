@@ -127,20 +127,20 @@ func TestLongHintsAfterALostRace(t *testing.T) {
 	var b breakpoints
 	c := nodetest.New(t, nodetest.Options{Peers: 1, Configure: func(_ int, cfg *node.Config) { cfg.Now = b.now }})
 
-	finish := b.runUntil(t, "custody.ledger.Begin",
+	finish := b.runUntil(t, "keymanager.raftLedger.Begin",
 		spikectlOutputFunc(c, "bootstrap", "--threshold", "3", "--socket", c.WorkloadSocket("/spike/bootstrap")))
 	c.Bootstrap()
 	hint := mustMatch(t, finish(), `another initialization finished first.*`)
 	followHintUntil(t, c, hint, "status", `(?s): serving.*threshold 2`)
 
 	for _, command := range []string{"rotate", "status"} {
-		finish = b.runUntil(t, "custody.ledger.Commit", spikectlOutputFunc(c, "key", "rekey"))
+		finish = b.runUntil(t, "keymanager.raftLedger.Commit", spikectlOutputFunc(c, "key", "rekey"))
 		followHint(t, c, spikectlOutputFunc(c, "key", command)(), "key rekey --cancel")
 		followHint(t, c, finish(), "key status")
 	}
 
-	finishRekey := b.runUntil(t, "custody.ledger.Commit", spikectlOutputFunc(c, "key", "rekey", "--threshold", "3"))
-	finishCancel := b.runUntil(t, "custody.ledger.Abandon", spikectlOutputFunc(c, "key", "rekey", "--cancel"))
+	finishRekey := b.runUntil(t, "keymanager.raftLedger.Commit", spikectlOutputFunc(c, "key", "rekey", "--threshold", "3"))
+	finishCancel := b.runUntil(t, "keymanager.raftLedger.Abandon", spikectlOutputFunc(c, "key", "rekey", "--cancel"))
 	set := mustMatch(t, finishRekey(), `share set: \w+, 3 of 3`)
 	hint = mustMatch(t, finishCancel(), `the pending rekey was just committed.*`)
 	mustMatch(t, followHint(t, c, hint, "key status"), set)

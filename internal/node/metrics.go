@@ -150,7 +150,7 @@ func (m collector) collectAudit(s metrics.Sink) {
 	s.Counter("spike_audit_anchor_failures_total", "Failed attempts to record the audit log's hash (anchor) in the cluster.", failed)
 }
 
-// collectKeepers exports the state of the Keepers at the peer that looks after them. That is the
+// collectKeepers exports the state of the Keepers at the peer that checks them. That is the
 // leader, or every unsealed peer while the leader is sealed.
 func (m collector) collectKeepers(s metrics.Sink) {
 	reports, ok := m.n.keyManager.RecentKeeperReports()

@@ -18,7 +18,7 @@ type AdminOp struct {
 	Detail string        // more, for the audit log; its length must not depend on the caller
 }
 
-// AuthorizeAdminRead authorises and records a request to look at the cluster. It asks no other peer and needs
+// AuthorizeAdminRead authorizes and records a request to look at the cluster. It asks no other peer and needs
 // no keys, so that operators can look at a broken cluster.
 func (s *Store) AuthorizeAdminRead(r Request, a AdminOp) error {
 	return s.authorizeAdminOp(r, a, audit.PhaseDecision)

@@ -6,7 +6,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// MaxCipherBytes is the largest plaintext of EncryptWire (SPIKE's default).
+// MaxCipherBytes is the largest plaintext of Encrypt (SPIKE's default).
 const MaxCipherBytes = 65536
 
 // Encrypt encrypts the caller's data under the cluster's cipher key, without storing it.
@@ -23,7 +23,7 @@ func (s *Store) Encrypt(ctx context.Context, r Request, plaintext []byte) (nonce
 	return s.cfg.Keys.EncryptMessage(plaintext)
 }
 
-// Decrypt reverses EncryptWire, on any peer.
+// Decrypt reverses Encrypt, on any peer.
 func (s *Store) Decrypt(ctx context.Context, r Request, nonce, ciphertext []byte) ([]byte, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()

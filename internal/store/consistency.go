@@ -36,7 +36,7 @@ const (
 // indexWaitTimeout is the longest wait for this peer to reach the index of a token.
 const indexWaitTimeout = 2 * time.Second
 
-// IndexToken returns a token for an answer at this index, or for the newest publication if index is
+// IndexToken returns a token for an answer at this index, or for the newest read state if index is
 // 0. It returns "" while this peer has no keys.
 func (s *Store) IndexToken(index uint64) string {
 	p := s.state.Load()
@@ -100,7 +100,7 @@ func foreignTokenError() error {
 	return secret.Errorf(secret.CodeForeignToken, "the index token is from another cluster, or from before a recovery; read again without it")
 }
 
-// stateForRead returns the publication from which to answer r. fresh reports whether it follows a
+// stateForRead returns the read state from which to answer r. fresh reports whether it follows a
 // read-index round, so that negative answers may rest on it.
 func (s *Store) stateForRead(ctx context.Context, r Request) (p *readState, fresh bool, err error) {
 	if r.Consistency != AtIndex {

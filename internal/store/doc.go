@@ -1,7 +1,7 @@
 // Package store implements the operations of SPIKE HA. Each takes the same steps: view →
-// authorise → audit → act.
+// authorize → audit → act.
 //
-// A read takes a read index, and then the view published at or after that index. It authorises
+// A read takes a read index, and then the view published at or after that index. It authorizes
 // and reads on that one view.
 //
 // A change is decided on the current view. It carries the revisions and keys that the decision
@@ -9,10 +9,10 @@
 // decided again, with the values from the rejection. A negative answer (denied, missing,
 // conflict) needs a read-index round first, because the current view may be stale.
 //
-// The newest changes are published with each view. A watch reads them, and is authorised again
+// The newest changes are published with each view. A watch reads them, and is authorized again
 // for each batch (watch.go).
 //
-// Package api only decodes and encodes. It cannot forget to authorise or to audit, because
+// Package api only decodes and encodes. It cannot forget to authorize or to audit, because
 // package store is the only way to the data.
 //
 // The interfaces Log, Keys and AuditLog state the assumptions of this package. It keeps no

@@ -40,7 +40,7 @@ func UnwokenWaiterCount(s *Store, index uint64) (n int) {
 	return n
 }
 
-// WaitAfter adds a waiter for path that has seen the current publication, after it has run
+// WaitAfter adds a waiter for path that has seen the current read state, after it has run
 // meanwhile. It returns whether the waiter would wait, and the index up to which nothing
 // changed at path.
 func WaitAfter(s *Store, path string, meanwhile func()) (waits bool, index uint64) {

@@ -44,8 +44,8 @@ const (
 	maxFeedBytes  = 16 << 20
 )
 
-// eventFeed holds the newest events of one peer. It is part of a publication, so a copy never
-// changes. All copies share one array. The observer appends behind the part that the copies
+// eventFeed holds the newest events of one peer. It is part of a read state, so a copy never
+// changes. All copies share one array. The publisher appends behind the part that the copies
 // see. When the array is full, it continues in a new one.
 type eventFeed struct {
 	events         []Event // sorted by index; events of one entry in the order of its commands
@@ -103,7 +103,7 @@ func (s watchScope) covers(path secret.Path) bool {
 // watchRegistry holds the watches that wait for a change.
 type watchRegistry struct {
 	mu            sync.Mutex // guards the fields below
-	notifiedIndex uint64     // index of the last publication that tell was called for
+	notifiedIndex uint64     // index of the last read state that tell was called for
 	waiting       map[watchScope]map[*waiter]struct{}
 	prefixLengths map[int]int // length of a prefix → number of prefixes of this length in waiting
 }
@@ -167,7 +167,7 @@ func (g *watchRegistry) removeWaiter(w *waiter) uint64 {
 	return max(w.seenIndex, g.notifiedIndex)
 }
 
-// notify wakes the waiters for the events of the publication at index. Its cost grows with the
+// notify wakes the waiters for the events of the read state at index. Its cost grows with the
 // events, the distinct lengths of prefixes and the waiters of their scopes, not with all waiters.
 func (g *watchRegistry) notify(index uint64, events []Event) {
 	g.mu.Lock()
@@ -196,7 +196,7 @@ func (g *watchRegistry) wakeScope(sc watchScope, path secret.Path, index uint64)
 }
 
 // notifyAll wakes every waiter, because the rights have changed, or because the changes after the last
-// publication are not reported to the waiters.
+// read state are not reported to the waiters.
 func (g *watchRegistry) notifyAll() {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -210,7 +210,7 @@ func (l cancelingContext) Err() error {
 	return l.Context.Err()
 }
 
-// A watch with many changes to decide on takes turns with other long requests. While it has no turn,
+// A watch with many changes to decide on shares time slices with other long requests. While it has no slice,
 // it ends with its caller, or answers with the changes that it has come to. None is lost.
 func TestWatchIsTimeSliced(t *testing.T) {
 	t.Parallel()

@@ -126,7 +126,7 @@ func (q ListQuery) validate() error {
 // Next calls use with the next names, if there are any. It returns false after the last ones. use
 // must not keep names, nor wait for anything.
 //
-// The first step runs at once, and is enough for most lists. Later steps take turns with those of
+// The first step runs at once, and is enough for most lists. Later steps share time slices with
 // other long requests: see package timeslice.
 func (n *NameIterator) Next(ctx context.Context, use func(names []string)) (more bool, err error) {
 	ctx, cancel := n.store.withTimeout(ctx)
@@ -156,7 +156,7 @@ func (n *NameIterator) Next(ctx context.Context, use func(names []string)) (more
 	return !n.HasMore && !n.walk.isDone, nil
 }
 
-// pathWalker goes over the names of a publication that a caller may list.
+// pathWalker goes over the names of a read state that a caller may list.
 type pathWalker struct {
 	p          *readState
 	caller     secret.Caller

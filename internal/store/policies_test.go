@@ -12,7 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Changes of different policies at one peer take turns. They name the same revision, so otherwise most
+// Changes of different policies at one peer run one at a time. They name the same revision, so otherwise most
 // of them would be refused and proposed again.
 func TestPolicyWritesAreSerialized(t *testing.T) {
 	t.Parallel()

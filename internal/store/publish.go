@@ -40,18 +40,18 @@ func (p *readState) lookupToken(path string) (fsm.Token, bool) {
 	return n.token, ok
 }
 
-// statePublisher derives publications from the deltas of the state machine. Its fields belong to the
-// goroutine that builds the publications: first that of Open, then the apply goroutine.
+// statePublisher derives read states from the deltas of the state machine. Its fields belong to the
+// goroutine that builds the read states: first that of Open, then the apply goroutine.
 type statePublisher struct {
 	store *Store
-	ready chan struct{} // closed when the first publication is complete
+	ready chan struct{} // closed when the first read state is complete
 	next  readState
 	stop  func()
 
 	damaged map[fsm.Token]struct{} // current records that this peer cannot decrypt or understand
 }
 
-// Open opens the store once this process has the keys. It derives the first publication from
+// Open opens the store once this process has the keys. It derives the first read state from
 // the current view, and follows every later one. No delta is lost in between, because the state
 // machine returns the view and starts the subscription in one step.
 //
@@ -85,7 +85,7 @@ func (s *Store) Open() error {
 	return nil
 }
 
-// Close seals the store. Operations that already have a publication finish, or fail for lack of
+// Close seals the store. Operations that already have a read state finish, or fail for lack of
 // keys.
 func (s *Store) Close() {
 	s.mu.Lock()
@@ -138,7 +138,7 @@ func (o *statePublisher) Changed(d fsm.Delta) {
 	}
 }
 
-// snapshot returns an immutable copy of the publication under construction.
+// snapshot returns an immutable copy of the read state under construction.
 func (o *statePublisher) snapshot() *readState {
 	p := o.next
 	p.paths, p.expiries = o.next.paths.Copy(), o.next.expiries.Copy()
@@ -146,7 +146,7 @@ func (o *statePublisher) snapshot() *readState {
 	return &p
 }
 
-// reset derives the next publication from a state that may differ in everything.
+// reset derives the next read state from a state that may differ in everything.
 func (o *statePublisher) reset(view *fsm.View) {
 	if !o.updateIndexes(view) {
 		o.buildIndexes(view)

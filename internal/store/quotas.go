@@ -148,7 +148,7 @@ func (s *Store) AssignQuotas(ctx context.Context) error {
 }
 
 // findUnassignedSecrets returns the tokens of the secrets below a prefix that do not count to its quota. It looks
-// at many secrets in turns with other long requests.
+// at many secrets in time slices, alternating with other long requests.
 func (s *Store) findUnassignedSecrets(ctx context.Context, p *readState, prefix string, id uint64) (tokens [][]byte, err error) {
 	from := secret.Path(prefix)
 	look := func() (more bool) {

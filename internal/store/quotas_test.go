@@ -89,7 +89,7 @@ func TestQuotaIsCountedLater(t *testing.T) {
 		t.Fatal(err, used())
 	}
 	w.log.fail = nil
-	err := long.RunSlice(ctx, "another", func() { // counting takes turns with other long requests
+	err := long.RunSlice(ctx, "another", func() { // counting shares time slices with other long requests
 		short, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
 		defer cancel()
 		wantCode(t, leader.AssignQuotas(short), secret.CodeOverloaded)

@@ -26,7 +26,7 @@ type Value struct {
 }
 
 // authorizeRead is the common first part of all reads: view, decision, audit. The caller must read only
-// from the publication that it returns.
+// from the read state that it returns.
 //
 // look, if not nil, returns CodeNotFound if the requested object is missing. A denial or a
 // missing object is confirmed after a read-index round, whatever the level.
@@ -80,7 +80,7 @@ func (s *Store) GetSecret(ctx context.Context, r Request, path string, version s
 	return Value{object, binary, secret.Version(v.Version), timeFromUnixNano(v.Created), p.view.Index()}, err
 }
 
-// findSecret validates path and returns its record. Call it only after authorisation: a refusal of a
+// findSecret validates path and returns its record. Call it only after authorization: a refusal of a
 // path must tell strangers nothing.
 func (s *Store) findSecret(p *readState, path string) (*fsmpb.Secret, error) {
 	if _, err := secret.ParsePath(path); err != nil {

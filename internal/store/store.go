@@ -89,7 +89,7 @@ type Config struct {
 	// state is used.
 	Incarnation func() uint64
 	Logger      *slog.Logger
-	// Scheduler are the turns of all long requests at this peer. If it is nil, the store has its own.
+	// Scheduler gives time slices to all long requests at this peer. If it is nil, the store has its own.
 	Scheduler *timeslice.Scheduler
 	// AuditPlaintextPaths writes paths into audit records in plaintext. By default, records hold keyed
 	// hashes.
@@ -151,12 +151,12 @@ type Request struct {
 	// that is not deleted. Everywhere else it is the newest, so that the value before a deleted one does
 	// not come back.
 	SkipDeletedVersions bool
-	// Consistency and Token say how recent the state must be for a read. Changes are always decided on
+	// Consistency and IndexToken say how recent the state must be for a read. Changes are always decided on
 	// the newest state.
 	Consistency Consistency
 	IndexToken  string
 	// ResponseIndex, if not nil, receives the Raft index of the answer. It stays 0 if the answer rests on
-	// the newest publication, or on none.
+	// the newest read state, or on none.
 	ResponseIndex *uint64
 	// PredatesPause, if not nil, reports whether this process was frozen since the request may have been
 	// sent. The caller may have had an answer from another peer in the meantime.
@@ -217,7 +217,7 @@ func (s *Store) writeIDForLog(r Request, published uint64) (sent [16]byte, id *f
 	return sent, &fsmpb.WriteID{Id: sum[:16], Index: index}
 }
 
-// localState returns the newest publication of this peer, without asking another peer.
+// localState returns the newest read state of this peer, without asking another peer.
 func (s *Store) localState() (*readState, error) {
 	if p := s.state.Load(); p != nil {
 		return p, nil
@@ -229,7 +229,7 @@ func sealedError() error {
 	return secret.Errorf(secret.CodeSealed, "this peer is sealed: it has no keys yet")
 }
 
-// linearizableState returns a publication that includes everything acknowledged before the call.
+// linearizableState returns a read state that includes everything acknowledged before the call.
 func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
 	if s.state.Load() == nil { // sealed: no read index is needed
 		return s.localState()
@@ -240,7 +240,7 @@ func (s *Store) linearizableState(ctx context.Context) (*readState, error) {
 	return s.localState()
 }
 
-// Index returns the index of the current publication, or 0 while sealed.
+// Index returns the index of the current read state, or 0 while sealed.
 func (s *Store) Index() uint64 {
 	if p := s.state.Load(); p != nil {
 		return p.view.Index()

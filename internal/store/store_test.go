@@ -524,7 +524,7 @@ func TestOpenAmongWrites(t *testing.T) {
 	}
 }
 
-// A publication never changes, whatever is written while it is being read.
+// A read state never changes, whatever is written while it is being read.
 func TestListAmongWrites(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)
@@ -578,7 +578,7 @@ func TestSnapshotUnderAnOpenStore(t *testing.T) {
 	wantCode(t, err, secret.CodeDenied)
 }
 
-// An unauthorised caller learns nothing from the refusal of a bad path.
+// An unauthorized caller learns nothing from the refusal of a bad path.
 func TestAuthorizationComesBeforeValidation(t *testing.T) {
 	t.Parallel()
 	w := newFixture(t)

@@ -8,14 +8,14 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// streamReauthorizeInterval is the time after which a stream must be authorised again.
+// streamReauthorizeInterval is the time after which a stream must be authorized again.
 const streamReauthorizeInterval = time.Second
 
-// EncryptStream is EncryptWire for data of any length. It writes the ciphertext of the written
+// EncryptStream is Encrypt for data of any length. It writes the ciphertext of the written
 // data to dst. The ciphertext is complete once Close has returned nil.
 //
 // The decision is recorded before EncryptStream returns. Because a stream can last long, it is
-// authorised again each second, and as soon as this peer sees a change of the policies. So a
+// authorized again each second, and as soon as this peer sees a change of the policies. So a
 // revocation ends it.
 func (s *Store) EncryptStream(ctx context.Context, r Request, dst io.Writer) (io.WriteCloser, error) {
 	granted, err := s.authorizeStream(ctx, r, "cipher.encrypt")
@@ -37,7 +37,7 @@ func (s *Store) DecryptStream(ctx context.Context, r Request, src io.Reader) (io
 	return authorizedReader{granted, reader}, err
 }
 
-// streamAuthorization is an authorisation that is renewed from time to time. It belongs to one goroutine.
+// streamAuthorization is an authorization that is renewed from time to time. It belongs to one goroutine.
 type streamAuthorization struct {
 	s              *Store
 	ctx            context.Context
@@ -57,7 +57,7 @@ func (s *Store) authorizeStream(ctx context.Context, r Request, op string) (*str
 	return &streamAuthorization{s, ctx, r, op, p.view.PolicyRevision(), s.cfg.Now()}, nil
 }
 
-// reauthorize authorises the stream again if that is due. Only a denial is recorded again.
+// reauthorize authorizes the stream again if that is due. Only a denial is recorded again.
 func (g *streamAuthorization) reauthorize() error {
 	if err := g.ctx.Err(); err != nil {
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the stream was canceled", Cause: err}
@@ -102,7 +102,7 @@ type authorizedReader struct {
 	io.Reader
 }
 
-// Read checks the authorisation after it has read, because it may wait long for the caller's
+// Read checks the authorization after it has read, because it may wait long for the caller's
 // data.
 func (r authorizedReader) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)

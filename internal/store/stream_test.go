@@ -14,7 +14,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// A stream is authorised after a read-index round when it begins, and each second after that.
+// A stream is authorized after a read-index round when it begins, and each second after that.
 // The pieces in between cost no round. A failed round ends the stream, and so does the loss of
 // the keys.
 func TestStreamsAreDecidedAgain(t *testing.T) {

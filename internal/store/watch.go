@@ -20,7 +20,7 @@ const (
 	maxBatchBytes  = 256 << 10
 )
 
-// eventsPerStep is the number of events that a watch decides on without taking a turn.
+// eventsPerStep is the number of events that a watch decides on without waiting for a time slice.
 const eventsPerStep = 16
 
 // WatchQuery selects the changes of one secret (Path), or of all secrets whose paths begin with
@@ -54,7 +54,7 @@ type WatchBatch struct {
 	Incarnation uint64
 }
 
-// Watch returns the next changes, and waits if there are none. Each batch is authorised on a
+// Watch returns the next changes, and waits if there are none. Each batch is authorized on a
 // view from a read-index round, after its last event was published. So a revocation ends a
 // watch.
 //
@@ -139,7 +139,7 @@ func watchCanceledError(ctx context.Context) error {
 	return &secret.Error{Code: secret.CodeUnavailable, Message: "the watch was canceled", Cause: ctx.Err()}
 }
 
-// authorizeWatch authorises a watch. by is "" for a denial. sees reports whether the watch may show the
+// authorizeWatch authorizes a watch. by is "" for a denial. sees reports whether the watch may show the
 // changes of a path. may is quick, and false only if sees is.
 func (p *readState) authorizeWatch(caller secret.Caller, q WatchQuery) (by string, may, sees func(secret.Path) bool) {
 	all := func(secret.Path) bool { return true }
@@ -184,7 +184,7 @@ func (s *Store) validateWatch(p *readState, q WatchQuery, cursor uint64) error {
 }
 
 // collectBatch returns the changes in sc after an index that sees reports. It decides on many changes in
-// steps, which take turns. If that takes too long, the batch ends where it has come to.
+// time slices. If that takes too long, the batch ends where it has come to.
 func (s *Store) collectBatch(ctx context.Context, r Request, p *readState, sc watchScope, after uint64, sees func(secret.Path) bool) (WatchBatch, error) {
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()

@@ -18,7 +18,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// accessCheck is the change of one object. Each act is authorised and audited separately.
+// accessCheck is the change of one object. Each act is authorized and audited separately.
 type accessCheck struct {
 	op           string // name in the audit record: "secret.put", …
 	object       string // name of the object, as the caller wrote it
@@ -45,7 +45,7 @@ type writeOp struct {
 	op     string // operation as a whole
 	checks []accessCheck
 	// fingerprint returns what identifies the request, so that its write id cannot serve for another
-	// one. See sign.
+	// one. See bindWriteIDToRequest.
 	fingerprint func() ([][]byte, error)
 	// isTransaction is set if the caller gave a list of acts. An error about one act then has its number.
 	isTransaction bool
@@ -73,7 +73,7 @@ func fingerprintOf(parts ...string) func() ([][]byte, error) {
 // attempt is unknown. An election takes some hundred milliseconds.
 const proposeRetryInterval = 25 * time.Millisecond
 
-// write carries out c: authorise, queue, decide, audit, propose. If the basis of the decision
+// write carries out c: authorize, queue, decide, audit, propose. If the basis of the decision
 // has changed, it decides again. All attempts share one write id, so the change is applied at
 // most once.
 func (s *Store) write(ctx context.Context, r Request, c writeOp) (*fsmpb.Result, error) {
@@ -91,7 +91,7 @@ func (s *Store) write(ctx context.Context, r Request, c writeOp) (*fsmpb.Result,
 	return result, nil
 }
 
-// lockAndRun waits for the writer's turn, and then runs the change. A caller without the right to
+// lockAndRun locks the paths of the change, and then runs the change. A caller without the right to
 // write never enters the queue, where it would delay the others.
 func (w *writeAttempt) lockAndRun(ctx context.Context) (*fsmpb.Result, error) {
 	s := w.store
@@ -255,7 +255,7 @@ func (w *writeAttempt) auditSuccess(result *fsmpb.Result) error {
 	})
 }
 
-// buildCommand authorises, validates and builds the command on the current view. If the answer would
+// buildCommand authorizes, validates and builds the command on the current view. If the answer would
 // be negative and that view may be stale, it decides again on a fresh one.
 func (w *writeAttempt) buildCommand(ctx context.Context) (*fsmpb.Command, error) {
 	s := w.store

@@ -39,7 +39,7 @@ type Service struct {
 	chainMismatch atomic.Pointer[string]
 }
 
-// New returns an Service for the audit log of a peer.
+// New returns a Service for the audit log of a peer.
 func New(peer string, log *audit.Log, r *replica.Replica, logger *slog.Logger) *Service {
 	return &Service{peer: peer, log: log, replica: r, logger: logger}
 }

@@ -4,7 +4,7 @@
 // Each peer searches its own directory. The peer with the client's request searches the archive for
 // what the directories lack, and for peers that do not answer.
 //
-// The package assumes that every peer runs a Search. It guarantees:
+// The package assumes that every peer runs a Searcher. It guarantees:
 //
 //   - A page has a bounded size, and so has the work for it. The pages together have the records in
 //     the order of time, as far as the clocks agree.
@@ -55,7 +55,7 @@ type Archive interface {
 	ArchivedAuditFiles(ctx context.Context) ([]audit.ArchivedFile, error)
 }
 
-// Config has the collaborators of a Search.
+// Config has the collaborators of a Searcher.
 type Config struct {
 	Dir         string // audit log of this peer
 	Transport   rpc.Transport
@@ -66,7 +66,7 @@ type Config struct {
 	Incarnation func() uint64
 	// IsReconciled reports whether this peer has compared its log with the anchor since it started.
 	IsReconciled func() bool
-	// Scheduler are the turns of searches in the log of this peer. Only searches use them: other requests
+	// Scheduler gives time slices to searches in the log of this peer. Only searches use it: other requests
 	// would wait for the disk, too.
 	Scheduler *timeslice.Scheduler
 }
@@ -74,7 +74,7 @@ type Config struct {
 // Searcher searches the logs of all peers. It is safe for concurrent use.
 type Searcher struct{ cfg Config }
 
-// New returns a Search.
+// New returns a Searcher.
 func New(cfg Config) *Searcher { return &Searcher{cfg} }
 
 // sourceCursor is a directory, or a part of the archive, with the place at which its search continues. The
@@ -241,7 +241,7 @@ func (s *Searcher) searchPeer(ctx context.Context, q audit.Query, from sourceCur
 }
 
 // mergePages returns the records in the order of time, and the sources of the next page. One source may have
-// come further than another. So merge keeps only the records up to the earliest time that an unfinished
+// come further than another. So mergePages keeps only the records up to the earliest time that an unfinished
 // source has reached. The next page begins with the others.
 func mergePages(results []sourcePage) (records []audit.Record, next []sourceCursor) {
 	var reached []time.Time

@@ -101,7 +101,7 @@ func TestSearch(t *testing.T) {
 		defer cancel()
 		records, gaps := collectPages(t, short, asked, types.AuditSearchRequest{Path: "a/b", Since: start}, false)
 		if len(records) > 0 || len(gaps) != len(members) {
-			t.Errorf("it took no turn: %d records, %v", len(records), gaps)
+			t.Errorf("it ran without a time slice: %d records, %v", len(records), gaps)
 		}
 	})
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 )
 
 // The actions that a policy may name, from AWS's "Actions defined by Amazon S3". The list lets
-// Parse refuse a misspelt action. It includes actions that the gateway does not implement.
+// Parse refuse a misspelled action. It includes actions that the gateway does not implement.
 var (
 	objectActions = slices.Concat(
 		combineActions("Get Put Delete", "Object ObjectTagging ObjectVersionTagging"),
