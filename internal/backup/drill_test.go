@@ -116,7 +116,7 @@ func TestSaveAndDrill(t *testing.T) {
 	}
 	corruptObject(t, dir, newestSnapshot(t, a).Name)
 	d := runDrill(t, super)
-	if d.OK || !strings.Contains(d.Reason, "does not open") || d.Object == "" || d.DataHash != "" {
+	if d.OK || !strings.Contains(d.Reason, "failed to decrypt") || d.Object == "" || d.DataHash != "" {
 		t.Fatalf("%+v", d)
 	}
 	for i := range 3 {

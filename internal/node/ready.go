@@ -17,7 +17,7 @@ const (
 	maxMissedHeartbeats = 4
 )
 
-var errStalled = errors.New("Raft is stalled")
+var errStalled = errors.New("the Raft loop is stalled")
 
 // checkLiveness returns an error if this peer has stalled permanently: see cluster.Node.CheckAlive. It never
 // depends on keys, a leader or other peers, because a cluster that starts would then kill itself.

@@ -134,7 +134,7 @@ func TestLivenessEnds(t *testing.T) {
 	defer cancel()
 	c.Node(0).ProposeUnknownLevel(ctx)
 	nodetest.Eventually(t, "it is not alive", func() error {
-		if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/livez"); got != http.StatusServiceUnavailable || said != "stands still\n" {
+		if got, said := nodetest.FetchFromMetricsPort(t, c, 0, "/livez"); got != http.StatusServiceUnavailable || said != "the Raft loop is stalled\n" {
 			return fmt.Errorf("%d %s", got, said)
 		}
 		return nil
