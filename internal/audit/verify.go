@@ -276,28 +276,8 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 			bad(FindingAltered, "the line is not a record")
 			return false
 		}
-		if s.records == 0 {
-			s.first, s.peer, s.from = r, r.Peer, r.Time
-			if r.Op == OpChainBreak {
-				s.breakDetail = r.Detail
-			}
-			if r.Op != OpFileStart && r.Op != OpChainBreak {
-				bad(FindingMissing, "the audit file does not begin with its opening record: its first lines were removed")
-			}
-			if r.Format > FormatVersion {
-				bad(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows", r.Format, FormatVersion))
-				return false
-			}
-		} else {
-			if r.Seq != s.last.Count+1 {
-				bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order", r.Seq, s.last.Count))
-			}
-			if r.PrevHash != hex.EncodeToString(s.last.Head[:]) {
-				bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited", r.Seq))
-			}
-			if r.Peer != s.peer {
-				bad(FindingForeign, fmt.Sprintf("record %d belongs to peer %q", r.Seq, r.Peer))
-			}
+		if !s.checkRecord(r, bad) {
+			return false
 		}
 		switch r.Phase {
 		case PhaseSeriesStart:
@@ -319,6 +299,35 @@ func scanLines(name string, from io.Reader, anchor *Anchor) (*fileScan, error) {
 		return true
 	})
 	return s, err
+}
+
+// checkRecord checks that r opens the file, or continues the previous record. It passes each finding to bad, and
+// reports whether the scan can continue.
+func (s *fileScan) checkRecord(r Record, bad func(kind, detail string)) bool {
+	if s.records == 0 {
+		s.first, s.peer, s.from = r, r.Peer, r.Time
+		if r.Op == OpChainBreak {
+			s.breakDetail = r.Detail
+		}
+		if r.Op != OpFileStart && r.Op != OpChainBreak {
+			bad(FindingMissing, "the audit file does not begin with its opening record: its first lines were removed")
+		}
+		if r.Format > FormatVersion {
+			bad(FindingAltered, fmt.Sprintf("the file has format %d, newer than the %d this program knows", r.Format, FormatVersion))
+			return false
+		}
+		return true
+	}
+	if r.Seq != s.last.Count+1 {
+		bad(FindingMissing, fmt.Sprintf("record %d follows record %d: records are missing or out of order", r.Seq, s.last.Count))
+	}
+	if r.PrevHash != hex.EncodeToString(s.last.Head[:]) {
+		bad(FindingAltered, fmt.Sprintf("record %d does not continue the chain: it or the record before it was edited", r.Seq))
+	}
+	if r.Peer != s.peer {
+		bad(FindingForeign, fmt.Sprintf("record %d belongs to peer %q", r.Seq, r.Peer))
+	}
+	return true
 }
 
 // containsAnchor reports whether the chain of the log leads to the anchor. It reads only the file that

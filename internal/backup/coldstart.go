@@ -64,14 +64,9 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 	if begun != nil {
 		r.Cluster = begun.ClusterID
 	}
-	list, _, err := r.listObjects(ctx)
-	switch {
-	case errors.Is(err, snapshot.ErrNoKeyring) && len(list) == 0:
-		return none, coldStartErrorf("the archive %s is empty, so there is nothing to restore: check its address, and only for a new cluster remove --restore-latest from all peers", b.ArchiveName())
-	case errors.Is(err, errMultipleClusters):
-		return none, coldStartErrorf("%w; %s, with --cluster", err, manualRestoreHint)
-	case err != nil:
-		return none, coldStartErrorf("the archive %s cannot be read: %w", b.ArchiveName(), err)
+	list, err := c.listArchive(ctx, &r)
+	if err != nil {
+		return none, err
 	}
 	// A rehearsal claims nothing, so it competes with no other peers.
 	rehearses := b.cfg.Rehearsal || begun != nil && rehearsal.IsIncarnation(begun.Incarnation)
@@ -94,20 +89,9 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 			return none, err
 		}
 	}
-	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
-		b.log.Warn("no peer has data; reading and verifying the newest state in the archive", "archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
-	}
-	a, err := r.loadStateWithKeys(ctx, o)
+	a, err := c.loadNewestState(ctx, r, o)
 	if err != nil {
-		// If the backend is only unavailable, keep the keys. Otherwise people would have to give
-		// their shares again.
-		if !errors.Is(err, snapshot.ErrUnavailable) {
-			b.seal.Lock()
-		}
-		if errors.As(err, new(*snapshot.ForkError)) {
-			return none, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used", err, manualRestoreHint)
-		}
-		return none, coldStartErrorf("the archive %s cannot be restored: %w; %s, with --at or --incarnation of an earlier state", b.ArchiveName(), err, manualRestoreHint)
+		return none, err
 	}
 	begins, err := a.toSeedOptions()
 	if rehearses {
@@ -120,14 +104,56 @@ func (c *ColdStart) Read(ctx context.Context, begun *cluster.ColdStartAttempt) (
 		b.seal.Lock()
 		return none, coldStartErrorf("%w", err)
 	}
-	if c.shouldLog(fmt.Sprintf("read %d", a.report.Index)) {
-		b.log.Warn("verified the newest state in the archive", "incarnation", a.report.Incarnation, "index", a.report.Index, "snapshot", a.report.Snapshot.Created.Format(time.RFC3339),
-			"newest object", a.report.NewestObjectTime.Format(time.RFC3339), "age", b.now().Sub(a.report.NewestObjectTime).Round(time.Second), "secrets", a.report.Secrets, "policies", a.report.Policies)
-		if a.report.IgnoredObjects != "" {
-			b.log.Warn("the archive has objects that the cluster did not store; they were ignored", "objects", a.report.IgnoredObjects)
+	c.logVerifiedState(a.report)
+	return begins, nil
+}
+
+// listArchive lists the archived cluster's objects, and sets r.Cluster.
+func (c *ColdStart) listArchive(ctx context.Context, r *ReadOptions) ([]snapshot.ObjectInfo, error) {
+	b := c.Backup
+	list, _, err := r.listObjects(ctx)
+	switch {
+	case errors.Is(err, snapshot.ErrNoKeyring) && len(list) == 0:
+		return nil, coldStartErrorf("the archive %s is empty, so there is nothing to restore: check its address, and only for a new cluster remove --restore-latest from all peers", b.ArchiveName())
+	case errors.Is(err, errMultipleClusters):
+		return nil, coldStartErrorf("%w; %s, with --cluster", err, manualRestoreHint)
+	case err != nil:
+		return nil, coldStartErrorf("the archive %s cannot be read: %w", b.ArchiveName(), err)
+	}
+	return list, nil
+}
+
+// loadNewestState reads and verifies the newest state in the archive.
+func (c *ColdStart) loadNewestState(ctx context.Context, r ReadOptions, o unsealedArchive) (*archivedState, error) {
+	b := c.Backup
+	if c.shouldLog(fmt.Sprintf("reading %x", o.sealState.Cluster.ID)) {
+		b.log.Warn("no peer has data; reading and verifying the newest state in the archive", "archive", b.ArchiveName(), "cluster", hex.EncodeToString(o.sealState.Cluster.ID[:]))
+	}
+	a, err := r.loadStateWithKeys(ctx, o)
+	if err != nil {
+		// If the backend is only unavailable, keep the keys. Otherwise people would have to give
+		// their shares again.
+		if !errors.Is(err, snapshot.ErrUnavailable) {
+			b.seal.Lock()
+		}
+		if errors.As(err, new(*snapshot.ForkError)) {
+			return nil, coldStartErrorf("%w; %s, with --incarnation of the cluster that the applications used", err, manualRestoreHint)
+		}
+		return nil, coldStartErrorf("the archive %s cannot be restored: %w; %s, with --at or --incarnation of an earlier state", b.ArchiveName(), err, manualRestoreHint)
+	}
+	return a, nil
+}
+
+// logVerifiedState logs the state that will be restored, once for each index.
+func (c *ColdStart) logVerifiedState(report Report) {
+	b := c.Backup
+	if c.shouldLog(fmt.Sprintf("read %d", report.Index)) {
+		b.log.Warn("verified the newest state in the archive", "incarnation", report.Incarnation, "index", report.Index, "snapshot", report.Snapshot.Created.Format(time.RFC3339),
+			"newest object", report.NewestObjectTime.Format(time.RFC3339), "age", b.now().Sub(report.NewestObjectTime).Round(time.Second), "secrets", report.Secrets, "policies", report.Policies)
+		if report.IgnoredObjects != "" {
+			b.log.Warn("the archive has objects that the cluster did not store; they were ignored", "objects", report.IgnoredObjects)
 		}
 	}
-	return begins, nil
 }
 
 func latestModTime(list []snapshot.ObjectInfo) (t time.Time) {

@@ -136,38 +136,60 @@ func Start(ctx context.Context, cfg Config, log *slog.Logger) (_ *Node, err erro
 	if err := n.serveAPI(); err != nil {
 		return nil, err
 	}
-	n.cluster.Handle(rpcStatus, n.handleStatus)
-	n.keyManager.RegisterHandlers()
-	n.backup.RegisterHandlers()
-	n.stateChecker.RegisterHandlers()
-	n.auditSearch.RegisterHandlers()
-	rpc.Handle(clusterAdapter{n.cluster}, rpcDrain, n.handleDrain)
-	n.machine.Observe(n.clock)
-	n.loops.Go(func() { n.clock.Run(n.ctx) })
-	n.machine.Observe(n.keyManager)
-	n.machine.Observe(n.backup)
-	for _, loop := range []func(){n.keyManager.Run, n.backup.Run, func() { n.anchor.Run(n.ctx) }, func() { n.stateChecker.Run(n.ctx) },
-		func() { n.outcomeTracker.Run(n.ctx, cfg.auditDir(), recorded) },
-		func() { n.store.RunExpiry(n.ctx, n.replica.IsLeader) }, func() { n.store.RunQuotaAssignment(n.ctx, n.replica.IsLeader) }, n.runOnLeadership, n.runSealedLeaderTransfer, n.runFormatUpgrade, n.runDrainedLeaderTransfer, n.runFailureToleranceMonitor,
-		n.runMembershipAudit} {
-		n.loops.Go(loop)
-	}
+	n.registerHandlers()
+	n.startLoops(recorded)
 	go n.closeDoneOnFailure() // runs until the cluster is shut down
 	close(n.started)
 	log.Info("the peer is listening", "id", cfg.ID, "api", n.apiAddress, "peer", cfg.Cluster.Listen, "version", version.Release)
 	return n, nil
 }
 
+// registerHandlers makes the services answer the calls of other peers.
+func (n *Node) registerHandlers() {
+	n.cluster.Handle(rpcStatus, n.handleStatus)
+	n.keyManager.RegisterHandlers()
+	n.backup.RegisterHandlers()
+	n.stateChecker.RegisterHandlers()
+	n.auditSearch.RegisterHandlers()
+	rpc.Handle(clusterAdapter{n.cluster}, rpcDrain, n.handleDrain)
+}
+
+// startLoops starts the background work. auditRecords is the length of the audit log at the start of this process.
+func (n *Node) startLoops(auditRecords uint64) {
+	n.machine.Observe(n.clock)
+	n.loops.Go(func() { n.clock.Run(n.ctx) })
+	n.machine.Observe(n.keyManager)
+	n.machine.Observe(n.backup)
+	loops := []func(){
+		n.keyManager.Run,
+		n.backup.Run,
+		func() { n.anchor.Run(n.ctx) },
+		func() { n.stateChecker.Run(n.ctx) },
+		func() { n.outcomeTracker.Run(n.ctx, n.cfg.auditDir(), auditRecords) },
+		func() { n.store.RunExpiry(n.ctx, n.replica.IsLeader) },
+		func() { n.store.RunQuotaAssignment(n.ctx, n.replica.IsLeader) },
+		n.runOnLeadership,
+		n.runSealedLeaderTransfer,
+		n.runFormatUpgrade,
+		n.runDrainedLeaderTransfer,
+		n.runFailureToleranceMonitor,
+		n.runMembershipAudit,
+	}
+	for _, loop := range loops {
+		n.loops.Go(loop)
+	}
+}
+
 // createServices creates the services that work on the replicated state.
 func (n *Node) createServices() (err error) {
-	link, long := clusterAdapter{n.cluster}, new(timeslice.Scheduler)
+	link, scheduler := clusterAdapter{n.cluster}, new(timeslice.Scheduler)
 	n.clock.Serve(link)
 	n.replica = replica.New(link, n.machine, n.clock.Now)
 	n.outcomeTracker = outcomes.New(n.audit, n.replica, n.log)
 	n.store = store.New(store.Config{Machine: n.machine, Log: link, Keys: replica.Keys{Seal: n.seal}, AuditLog: n.audit, Self: secret.Caller{ID: n.identitySource.ID().String(), Role: secret.RoleNexus},
 		Clock:       n.clock,
 		Outcomes:    n.outcomeTracker,
-		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Scheduler: long, AuditPlaintextPaths: n.cfg.Audit.ClearPaths})
+		Incarnation: n.incarnation, Logger: n.log.With("part", "store"), Scheduler: scheduler, AuditPlaintextPaths: n.cfg.Audit.ClearPaths})
 	n.anchor = anchor.New(n.cfg.ID, n.audit, n.replica, n.log)
 	n.stateChecker = statecheck.New(statecheck.Config{Machine: n.machine, Transport: link, OtherMemberIDs: memberStatus{n}.OtherIDs, Now: n.now, Logger: n.log})
 
@@ -175,24 +197,65 @@ func (n *Node) createServices() (err error) {
 	if err := os.RemoveAll(spool); err != nil { // left by a crash
 		return err
 	}
-	n.backup = backup.New(n.ctx, backup.Config{PeerID: n.cfg.ID, ArchiveURL: n.cfg.Archive.URL, Quorum: n.cfg.Archive.Quorum, SpoolDir: spool, AuditDir: n.cfg.auditDir(), SnapshotInterval: n.cfg.Archive.SnapshotInterval,
-		LogCompactionBytes: n.cfg.Cluster.SnapshotBytes, Replica: n.replica, Log: link, Seal: n.seal, Auditor: n.store, Transport: link, LeaderArchiveStatus: n.leaderArchiveStatus,
-		AuditRotateInterval: n.cfg.Audit.ArchiveInterval, RotateAudit: n.audit.Rotate,
-		CheckKeyChangeAllowed: func() error { return n.keyManager.CheckKeyChangeAllowed() }, Now: n.clock.Now, Logger: n.log,
-		IsTimeKnown: n.clock.IsKnown, Rehearsal: n.cfg.Archive.Rehearsal})
+	n.backup = n.newBackupService(link, spool)
 	n.auditSearch = search.New(search.Config{Dir: n.cfg.auditDir(), Transport: link, MemberIDs: n.memberIDs, Replica: n.replica,
 		Keys: replica.Keys{Seal: n.seal}, Archive: n.backup, Incarnation: n.incarnation,
 		IsReconciled: n.anchor.IsReconciled, Scheduler: new(timeslice.Scheduler)})
-	n.keyManager, err = keymanager.New(n.ctx, keymanager.Config{PeerID: n.cfg.ID, DataDir: n.cfg.DataDir, Replica: n.replica, Seal: n.seal, Keepers: n.keepers, Store: n.store, Members: memberStatus{n}, Transport: link, Scheduler: long,
-		Incarnation: n.incarnation, CheckMayUnseal: n.checkMayUnseal, BeforeServing: n.anchor.Reconcile, CheckInitAllowed: n.backup.CheckInitAllowed,
-		KeeperRefillInterval: n.cfg.Keys.RefillInterval, KeyMaxAge: n.cfg.Keys.MaxAge, QuorumTime: n.clock.Agreed,
-		Now: n.now, Logger: n.log})
+	n.keyManager, err = n.newKeyManager(link, scheduler)
 	if err != nil {
 		return err
 	}
 	list, _, _ := n.cfg.parsePeers()
 	n.coldStart = &backup.ColdStart{Backup: n.backup, KeyManager: n.keyManager, Peers: list}
 	return nil
+}
+
+func (n *Node) newBackupService(link clusterAdapter, spool string) *backup.Service {
+	return backup.New(n.ctx, backup.Config{
+		PeerID:                n.cfg.ID,
+		ArchiveURL:            n.cfg.Archive.URL,
+		Quorum:                n.cfg.Archive.Quorum,
+		SpoolDir:              spool,
+		AuditDir:              n.cfg.auditDir(),
+		SnapshotInterval:      n.cfg.Archive.SnapshotInterval,
+		LogCompactionBytes:    n.cfg.Cluster.SnapshotBytes,
+		Replica:               n.replica,
+		Log:                   link,
+		Seal:                  n.seal,
+		Auditor:               n.store,
+		Transport:             link,
+		LeaderArchiveStatus:   n.leaderArchiveStatus,
+		AuditRotateInterval:   n.cfg.Audit.ArchiveInterval,
+		RotateAudit:           n.audit.Rotate,
+		CheckKeyChangeAllowed: func() error { return n.keyManager.CheckKeyChangeAllowed() },
+		Now:                   n.clock.Now,
+		Logger:                n.log,
+		IsTimeKnown:           n.clock.IsKnown,
+		Rehearsal:             n.cfg.Archive.Rehearsal,
+	})
+}
+
+func (n *Node) newKeyManager(link clusterAdapter, scheduler *timeslice.Scheduler) (*keymanager.Manager, error) {
+	return keymanager.New(n.ctx, keymanager.Config{
+		PeerID:               n.cfg.ID,
+		DataDir:              n.cfg.DataDir,
+		Replica:              n.replica,
+		Seal:                 n.seal,
+		Keepers:              n.keepers,
+		Store:                n.store,
+		Members:              memberStatus{n},
+		Transport:            link,
+		Scheduler:            scheduler,
+		Incarnation:          n.incarnation,
+		CheckMayUnseal:       n.checkMayUnseal,
+		BeforeServing:        n.anchor.Reconcile,
+		CheckInitAllowed:     n.backup.CheckInitAllowed,
+		KeeperRefillInterval: n.cfg.Keys.RefillInterval,
+		KeyMaxAge:            n.cfg.Keys.MaxAge,
+		QuorumTime:           n.clock.Agreed,
+		Now:                  n.now,
+		Logger:               n.log,
+	})
 }
 
 // checkMayUnseal returns an error if this peer must not have keys.
