@@ -1,4 +1,4 @@
-package cluster
+package cluster_test
 
 import (
 	"bytes"
@@ -10,10 +10,14 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest/journal"
 )
 
 // follow reads the commands after an index, a few bytes at a time.
-func follow(n *Node, after uint64) (commands []string, through uint64, err error) {
+func follow(n *cluster.Node, after uint64) (commands []string, through uint64, err error) {
 	for {
 		list, next, err := n.Entries(after, 8)
 		if err != nil {
@@ -42,15 +46,15 @@ func follow(n *Node, after uint64) (commands []string, through uint64, err error
 // continue at another peer. Compacted commands cause an error, not an empty answer.
 func TestEntriesReturnsCommittedCommandsInOrder(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
 	var want []string
 	for i := range 40 {
 		want = append(want, fmt.Sprint("command ", i))
-		c.propose(c.leader(), want[i])
+		c.Propose(c.Leader(), want[i])
 	}
-	c.same()
-	for id, n := range c.nodes {
+	c.WaitInSync()
+	for id, n := range c.Nodes {
 		half, at, err := follow(n, 0)
 		must(t, err)
 		if !slices.Equal(half, want) {
@@ -67,13 +71,13 @@ func TestEntriesReturnsCommittedCommandsInOrder(t *testing.T) {
 			t.Errorf("%s, after the end: %d, %v", id, through, err)
 		}
 	}
-	l := c.leader()
+	l := c.Leader()
 	_, middle, err := l.Entries(0, 100)
 	must(t, err)
-	c.propose(c.leader(), "one more")
-	c.same()
+	c.Propose(c.Leader(), "one more")
+	c.WaitInSync()
 	var rest []string
-	for _, n := range c.nodes {
+	for _, n := range c.Nodes {
 		got, _, err := follow(n, middle)
 		must(t, err)
 		if rest != nil && !slices.Equal(got, rest) {
@@ -81,8 +85,8 @@ func TestEntriesReturnsCommittedCommandsInOrder(t *testing.T) {
 		}
 		rest = got
 	}
-	must(t, l.data.Cache.DeleteRange(1, middle+1))
-	if _, _, err := l.Entries(middle, 1<<20); !errors.Is(err, ErrCompacted) {
+	must(t, l.Data().Cache.DeleteRange(1, middle+1))
+	if _, _, err := l.Entries(middle, 1<<20); !errors.Is(err, cluster.ErrCompacted) {
 		t.Errorf("from before the first entry: %v", err)
 	}
 	if got, _, err := follow(l, middle+1); err != nil || !slices.Equal(got, rest[len(rest)-len(got):]) || len(got) == 0 {
@@ -94,41 +98,41 @@ func TestEntriesReturnsCommittedCommandsInOrder(t *testing.T) {
 // higher indexes and terms than the state has.
 func TestSeededPeerStartsWithGivenState(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	dir := filepath.Join(c.dir, "n1")
-	seed := SeedOptions{Dir: dir, ID: "n1", Address: c.address("n1"), ClusterID: [16]byte{1, 2}, Incarnation: 9, Index: 5000, Term: 70, StateIndex: 12, StateTerm: 4,
-		State: journalSnapshot{entries: [][]byte{[]byte("a"), []byte("b")}, index: 12}}
+	c := clustertest.New(t, "n1", "n2", "n3")
+	dir := filepath.Join(c.Dir, "n1")
+	seed := cluster.SeedOptions{Dir: dir, ID: "n1", Address: c.Address("n1"), ClusterID: [16]byte{1, 2}, Incarnation: 9, Index: 5000, Term: 70, StateIndex: 12, StateTerm: 4,
+		State: journal.Snapshot{Entries: [][]byte{[]byte("a"), []byte("b")}, Index: 12}}
 	must(t, os.MkdirAll(dir+".seed", 0o700)) // left by an interrupted attempt
 	must(t, os.WriteFile(filepath.Join(dir+".seed", "junk"), nil, 0o600))
-	for what, bad := range map[string]func(*SeedOptions){
-		"address": func(s *SeedOptions) { s.Address = "nowhere" }, "index": func(s *SeedOptions) { s.Index = 11 }, "term": func(s *SeedOptions) { s.Term = 3 },
-		"incarnation": func(s *SeedOptions) { s.Incarnation = 0 }, "id": func(s *SeedOptions) { s.ID = "" },
+	for what, bad := range map[string]func(*cluster.SeedOptions){
+		"address": func(s *cluster.SeedOptions) { s.Address = "nowhere" }, "index": func(s *cluster.SeedOptions) { s.Index = 11 }, "term": func(s *cluster.SeedOptions) { s.Term = 3 },
+		"incarnation": func(s *cluster.SeedOptions) { s.Incarnation = 0 }, "id": func(s *cluster.SeedOptions) { s.ID = "" },
 	} {
 		wrong := seed
 		bad(&wrong)
-		if err := Seed(context.Background(), wrong); !errors.Is(err, ErrInvalidChange) {
+		if err := cluster.Seed(context.Background(), wrong); !errors.Is(err, cluster.ErrInvalidChange) {
 			t.Errorf("a wrong %s: %v", what, err)
 		}
 	}
 	failing := seed
 	failing.State = failingSnapshot{}
-	if err := Seed(context.Background(), failing); !errors.Is(err, errSnapshotFails) {
+	if err := cluster.Seed(context.Background(), failing); !errors.Is(err, errSnapshotFails) {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 		t.Fatal("a part of a data directory is there")
 	}
-	must(t, Seed(context.Background(), seed))
-	if err := Seed(context.Background(), seed); !errors.Is(err, ErrDirNotEmpty) {
+	must(t, cluster.Seed(context.Background(), seed))
+	if err := cluster.Seed(context.Background(), seed); !errors.Is(err, cluster.ErrDirNotEmpty) {
 		t.Fatalf("over data: %v", err)
 	}
-	c.start("n1")
-	l := c.leader()
-	c.propose(l, "c")
+	c.Start("n1")
+	l := c.Leader()
+	c.Propose(l, "c")
 	if s := l.Status(); s.ClusterID != seed.ClusterID || s.Incarnation != 9 || s.Term <= 70 || s.AppliedIndex <= 5000 || len(s.Members) != 1 {
 		t.Errorf("%+v", s)
 	}
-	if got := c.sms["n1"].all(); !slices.Equal(got, []string{"a", "b", "c"}) {
+	if got := c.Journals["n1"].All(); !slices.Equal(got, []string{"a", "b", "c"}) {
 		t.Fatalf("%q", got)
 	}
 }

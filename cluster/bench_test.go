@@ -1,4 +1,4 @@
-package cluster
+package cluster_test
 
 import (
 	"bytes"
@@ -8,16 +8,20 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest/journal"
 )
 
-func benchCluster(b *testing.B) *testCluster {
-	c := newTestCluster(b, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) {
-		cfg.Timing = Timing{Heartbeat: time.Second, Election: time.Second}
+func benchCluster(b *testing.B) *clustertest.Cluster {
+	c := clustertest.New(b, "n1", "n2", "n3")
+	c.Configure = func(_ string, cfg *cluster.Config) {
+		cfg.Timing = cluster.Timing{Heartbeat: time.Second, Election: time.Second}
 		cfg.StateMachine = discard{}
 	}
-	c.startAll()
-	c.leader()
+	c.StartAll()
+	c.Leader()
 	return c
 }
 
@@ -27,7 +31,7 @@ type discard struct{}
 func (discard) Apply(_, _ uint64, commands [][]byte) ([][]byte, error) {
 	return make([][]byte, len(commands)), nil
 }
-func (discard) Snapshot() (Snapshot, error) { return journalSnapshot{}, nil }
+func (discard) Snapshot() (cluster.Snapshot, error) { return journal.Snapshot{}, nil }
 
 func (discard) Restore(io.Reader) error { return nil }
 
@@ -61,9 +65,9 @@ func BenchmarkPropose(b *testing.B) {
 		for _, writers := range []int{1, 64, 256} {
 			b.Run(fmt.Sprintf("at=%s/writers=%d", at, writers), func(b *testing.B) {
 				c := benchCluster(b)
-				n := c.leader()
+				n := c.Leader()
 				if at == "follower" {
-					n = c.follower()
+					n = c.Follower()
 				}
 				parallel(b, writers, func() error {
 					_, err := n.Propose(context.Background(), command)
@@ -79,10 +83,10 @@ func BenchmarkWaitRead(b *testing.B) {
 		for _, readers := range []int{1, 64} {
 			b.Run(fmt.Sprintf("at=%s/readers=%d", at, readers), func(b *testing.B) {
 				c := benchCluster(b)
-				n := c.leader()
-				c.propose(n, "x")
+				n := c.Leader()
+				c.Propose(n, "x")
 				if at == "follower" {
-					n = c.follower()
+					n = c.Follower()
 				}
 				parallel(b, readers, func() error {
 					_, err := n.WaitRead(context.Background())
@@ -96,7 +100,7 @@ func BenchmarkWaitRead(b *testing.B) {
 // BenchmarkReadAfterWrite writes at the leader, and then reads at a follower of an idle cluster.
 func BenchmarkReadAfterWrite(b *testing.B) {
 	c := benchCluster(b)
-	l, f := c.leader(), c.follower()
+	l, f := c.Leader(), c.Follower()
 	parallel(b, 1, func() error {
 		if _, err := l.Propose(context.Background(), []byte("x")); err != nil {
 			return err

@@ -125,12 +125,12 @@ type Config struct {
 
 	// Dial replaces net.Dialer.DialContext, for hosts and tests with their own network.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
+	// AfterMarker is called when a marker is durable, for tests that crash there.
+	AfterMarker func(context.Context, peerpb.Phase) error
 
 	// disableHeartbeatResponder leaves all heartbeats to the main loop. A test uses it to show why the
 	// responder is needed.
 	disableHeartbeatResponder bool
-	// afterMarker is called when a marker is durable, for tests that crash there.
-	afterMarker func(context.Context, peerpb.Phase) error
 	// watchdogTicks, if set, replaces the watchdog's ticker, for tests that must not depend on time.
 	watchdogTicks chan time.Time
 	// rpcIdleTimeout is how long a Raft message may make no progress, for tests; default 10 s.

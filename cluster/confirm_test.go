@@ -285,9 +285,7 @@ func TestReadIndexIsPushedToALaggingFollower(t *testing.T) {
 		hold := make(chan struct{})
 		apply := sync.OnceFunc(func() { close(hold) })
 		defer apply()
-		s.journal.mu.Lock()
-		s.journal.hold = hold
-		s.journal.mu.Unlock()
+		s.journal.HoldApply(hold)
 		release := s.holdFollowers()
 		s.propose("b")
 		wantBarriers("an entry is in flight", 0, 0)

@@ -94,9 +94,7 @@ func TestQueueDoesNotKnowTheOutcomeOfAStoredEntry(t *testing.T) {
 		"another peer leads": func(s *scriptedNode, _ func()) { s.follow("n2") },
 		"the peer stops":     func(s *scriptedNode, _ func()) { s.stop() },
 		"the state machine fails": func(s *scriptedNode, release func()) {
-			s.journal.mu.Lock()
-			s.journal.refuse = "stored"
-			s.journal.mu.Unlock()
+			s.journal.FailOn("stored")
 			release()
 		},
 	} {
@@ -139,7 +137,7 @@ func TestQueueDuringATransfer(t *testing.T) {
 		}
 		s.follow("n2")
 		s.wantOutcome(proposal, nil)
-		wantCommands(t, s.journal.all(), "before")
+		wantCommands(t, s.journal.All(), "before")
 		wantCommands(t, received(), "n2:during")
 	})
 }

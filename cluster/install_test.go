@@ -1,4 +1,4 @@
-package cluster
+package cluster_test
 
 import (
 	"bytes"
@@ -13,43 +13,46 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest/journal"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
 // behind returns a cluster of three in which one peer is stopped and needs a snapshot. It also
 // returns the leader and the id of the stopped peer.
-func behind(t *testing.T, tune func(id string, cfg *Config)) (c *testCluster, l *Node, late string) {
+func behind(t *testing.T, tune func(id string, cfg *cluster.Config)) (c *clustertest.Cluster, l *cluster.Node, late string) {
 	t.Helper()
-	c = newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(id string, cfg *Config) {
+	c = clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(id string, cfg *cluster.Config) {
 		cfg.SnapshotBytes = 64 << 10
 		if tune != nil {
 			tune(id, cfg)
 		}
 	}
-	c.startAll()
-	l = c.leader()
-	late = c.follower().cfg.ID
-	c.stop(late)
+	c.StartAll()
+	l = c.Leader()
+	late = c.Follower().ID()
+	c.Stop(late)
 	writeUntilCompacted(t, c, l, 20)
 	return c, l, late
 }
 
-func writeUntilCompacted(t *testing.T, c *testCluster, l *Node, above uint64) {
+func writeUntilCompacted(t *testing.T, c *clustertest.Cluster, l *cluster.Node, above uint64) {
 	t.Helper()
 	pad := strings.Repeat("x", 4096)
 	eventually(t, "a snapshot and a short log", func() bool {
 		for i := range 20 {
-			c.propose(l, fmt.Sprint(i, pad))
+			c.Propose(l, fmt.Sprint(i, pad))
 		}
-		first, err := l.data.Log.FirstIndex()
+		first, err := l.Data().Log.FirstIndex()
 		return err == nil && first > above
 	})
 }
 
-func otherThan(c *testCluster, ids ...string) *Node {
-	for id, n := range c.nodes {
+func otherThan(c *clustertest.Cluster, ids ...string) *cluster.Node {
+	for id, n := range c.Nodes {
 		if !strings.Contains(strings.Join(ids, " "), id) {
 			return n
 		}
@@ -57,33 +60,33 @@ func otherThan(c *testCluster, ids ...string) *Node {
 	return nil
 }
 
-var patient = Timing{Heartbeat: time.Second, Election: time.Second, Lease: time.Second}
+var patient = cluster.Timing{Heartbeat: time.Second, Election: time.Second, Lease: time.Second}
 
 // One peer is down. Another one installs a snapshot, which takes long. The responder answers the leader's
 // heartbeats for the busy peer, and the watchdog does not treat the install as a hang.
 func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	t.Parallel()
 	release := make(chan struct{})
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(id string, cfg *Config) {
-		manual(id, cfg)
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(id string, cfg *cluster.Config) {
+		clustertest.ManualElections(id, cfg)
 		cfg.SnapshotBytes = 64 << 10
-		if id == "n3" && c.stopped.Load() {
+		if id == "n3" && c.HasStopped.Load() {
 			withManualWatchdogTicks(id, cfg)
-			cfg.StateMachine.(*journal).holdRestore = release
+			cfg.StateMachine.(*journal.FSM).HoldRestore(release)
 		}
 	}
-	c.startAll()
-	l := c.elect("n1")
-	c.stop("n3")
+	c.StartAll()
+	l := elect(c, "n1")
+	c.Stop("n3")
 	writeUntilCompacted(t, c, l, 20)
-	c.start("n3")
-	late, term := c.nodes["n3"], l.Status().Term
-	eventually(t, "the restore to begin", func() bool { return restores(c.sms["n3"]) == 1 })
+	c.Start("n3")
+	late, term := c.Nodes["n3"], l.Status().Term
+	eventually(t, "the restore to begin", func() bool { return c.Journals["n3"].RestoresBegun() == 1 })
 	// The leader loses its connections, and sends the same snapshot again.
-	c.net.cut("n1", "n3")
-	c.net.heal()
-	c.stop("n2")
+	c.Net.Cut("n1", "n3")
+	c.Net.Heal()
+	c.Stop("n2")
 	proposed := make(chan error, 1)
 	go func() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
@@ -97,7 +100,7 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	for range 16 {
 		eventually(t, "an answer to a heartbeat", func() bool {
 			var resp raft.AppendEntriesResponse
-			return l.transport.AppendEntries("n3", "n3", beat, &resp) == nil && resp.Success
+			return l.Transport().AppendEntries("n3", "n3", beat, &resp) == nil && resp.Success
 		})
 		if !tick(late) {
 			t.Fatal("the watchdog stopped the peer")
@@ -107,17 +110,16 @@ func TestSlowInstallKeepsTheLeader(t *testing.T) {
 	if err := <-proposed; err != nil {
 		t.Errorf("proposed meanwhile: %v", err)
 	}
-	c.same()
-	if s := l.Status(); s.State != StateLeader || s.Term != term {
+	c.WaitInSync()
+	if s := l.Status(); s.State != cluster.StateLeader || s.Term != term {
 		t.Errorf("leadership was lost: %v in term %d, was %d", s.State, s.Term, term)
 	}
 	// The leader may have another snapshot by now, but none is restored twice.
-	j := c.sms["n3"]
+	j := c.Journals["n3"]
 	eventually(t, "each restored snapshot to be counted as one install", func() bool {
-		j.mu.Lock()
-		defer j.mu.Unlock()
-		installs, once := late.Stats().SnapshotsInstalled, slices.Compact(slices.Clone(j.restored))
-		return len(once) == len(j.restored) && installs.Count == uint64(len(once)) && installs.LastDuration > 0 && installs.LastBytes > 0
+		restored := j.RestoredIndexes()
+		installs, once := late.Stats().SnapshotsInstalled, slices.Compact(slices.Clone(restored))
+		return len(once) == len(restored) && installs.Count == uint64(len(once)) && installs.LastDuration > 0 && installs.LastBytes > 0
 	})
 	if s := late.Status(); len(s.Alarms) > 0 {
 		t.Errorf("alarms %v", s.Alarms)
@@ -130,24 +132,19 @@ func TestSlowInstallWithoutResponderCostsTheLeader(t *testing.T) {
 	release := make(chan struct{})
 	defer close(release)
 	slow := ""
-	c, l, late := behind(t, func(id string, cfg *Config) {
-		cfg.Timing, cfg.disableHeartbeatResponder = patient, true
+	c, l, late := behind(t, func(id string, cfg *cluster.Config) {
+		cfg.Timing = patient
+		cfg.DisableHeartbeatResponder()
 		if id == slow {
-			cfg.StateMachine.(*journal).holdRestore = release
+			cfg.StateMachine.(*journal.FSM).HoldRestore(release)
 		}
 	})
-	other := otherThan(c, l.cfg.ID, late)
+	other := otherThan(c, l.ID(), late)
 	slow = late
-	c.start(late)
-	eventually(t, "the restore to begin", func() bool { return restores(c.sms[late]) == 1 })
-	c.stop(other.cfg.ID)
-	eventually(t, "leadership to be lost", func() bool { return l.Status().State != StateLeader })
-}
-
-func restores(j *journal) int {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.restores
+	c.Start(late)
+	eventually(t, "the restore to begin", func() bool { return c.Journals[late].RestoresBegun() == 1 })
+	c.Stop(other.ID())
+	eventually(t, "leadership to be lost", func() bool { return l.Status().State != cluster.StateLeader })
 }
 
 // A peer's log contradicts a snapshot at the snapshot's own index. The leader would send the
@@ -155,21 +152,21 @@ func restores(j *journal) int {
 func TestSlowLogThatContradictsASnapshot(t *testing.T) {
 	t.Parallel()
 	c, l, late := withTail(t, func(_, last uint64) uint64 { return last + 20 })
-	c.start(late)
-	n := c.nodes[late]
+	c.Start(late)
+	n := c.Nodes[late]
 	select {
 	case <-n.Done():
 	case <-time.After(20 * time.Second):
 		t.Fatalf("it goes on: %+v", n.Status())
 	}
-	if !errors.Is(n.Err(), ErrNoProgress) {
+	if !errors.Is(n.Err(), cluster.ErrNoProgress) {
 		t.Fatalf("stopped because of %v", n.Err())
 	}
-	delete(c.nodes, late)
-	c.start(late)
-	c.propose(l, "after")
-	c.same()
-	if c.sms[late].has("never") {
+	delete(c.Nodes, late)
+	c.Start(late)
+	c.Propose(l, "after")
+	c.WaitInSync()
+	if c.Journals[late].Has("never") {
 		t.Error("applied what was never committed")
 	}
 }
@@ -179,11 +176,11 @@ func TestSlowLogThatContradictsASnapshot(t *testing.T) {
 func TestSlowLogThatEndsBeforeASnapshot(t *testing.T) {
 	t.Parallel()
 	c, l, late := withTail(t, func(first, _ uint64) uint64 { return first - 1 })
-	c.start(late)
-	c.propose(l, "after")
-	c.same()
-	c.stop(late)
-	store, err := storage.OpenLog(filepath.Join(c.dir, late), 1<<30)
+	c.Start(late)
+	c.Propose(l, "after")
+	c.WaitInSync()
+	c.Stop(late)
+	store, err := storage.OpenLog(filepath.Join(c.Dir, late), 1<<30)
 	must(t, err)
 	defer store.Close()
 	first, last, err := store.Bounds()
@@ -199,35 +196,35 @@ func TestSlowLogThatEndsBeforeASnapshot(t *testing.T) {
 // withTail returns a cluster with a stopped peer that needs a snapshot. The peer's log also has
 // uncommitted entries of an earlier term, up to the index that end returns. end gets the first and
 // the last index of the leader's log.
-func withTail(t *testing.T, end func(first, last uint64) uint64) (c *testCluster, l *Node, late string) {
+func withTail(t *testing.T, end func(first, last uint64) uint64) (c *clustertest.Cluster, l *cluster.Node, late string) {
 	t.Helper()
-	c = newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(_ string, cfg *Config) { cfg.SnapshotBytes = 64 << 10 }
-	c.startAll()
-	l = c.leader()
-	late = c.follower().cfg.ID
-	c.propose(l, "before")
-	c.same()
+	c = clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.SnapshotBytes = 64 << 10 }
+	c.StartAll()
+	l = c.Leader()
+	late = c.Follower().ID()
+	c.Propose(l, "before")
+	c.WaitInSync()
 	term := l.Status().Term
-	c.stop(late)
+	c.Stop(late)
 	eventually(t, "a later term", func() bool {
-		l = c.leader()
+		l = c.Leader()
 		if l.Status().Term > term {
 			return true
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		_ = l.TransferLeadership(ctx, otherThan(c, l.cfg.ID).cfg.ID)
+		_ = l.TransferLeadership(ctx, otherThan(c, l.ID()).ID())
 		return false
 	})
 	writeUntilCompacted(t, c, l, 20)
 
-	store, err := storage.OpenLog(filepath.Join(c.dir, late), 1<<30)
+	store, err := storage.OpenLog(filepath.Join(c.Dir, late), 1<<30)
 	must(t, err)
 	defer func() { must(t, store.Close()) }()
 	last, err := store.LastIndex()
 	must(t, err)
-	first, _, err := l.data.Log.Bounds()
+	first, _, err := l.Data().Log.Bounds()
 	must(t, err)
 	for i := last + 1; i <= end(first, l.Status().LastIndex); i++ {
 		must(t, store.StoreLog(&raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: raftfsm.EncodeCommands([][]byte{[]byte("never")})}))

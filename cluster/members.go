@@ -50,6 +50,12 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 	return membership.Recover(ctx, r)
 }
 
+// ID returns the id of this peer.
+func (n *Node) ID() string { return n.cfg.ID }
+
+// Membership returns this peer's view of the members, for the tests of package membership.
+func (n *Node) Membership() *membership.Members { return n.members }
+
 // Identity returns the cluster's id and incarnation, which are drawn when the cluster forms. ok is
 // true once they are final at this peer.
 func (n *Node) Identity() (clusterID [16]byte, incarnation uint64, ok bool) {

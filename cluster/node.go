@@ -81,7 +81,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 		ColdStart: c.ColdStart, RestoreSource: c.RestoreSource, AutoJoin: c.AutoJoin, AutoAddPeer: c.AutoAddPeer, FormatLevels: c.FormatLevels,
 		DeadAfter: c.DeadAfter, MinVoters: c.MinVoters, RemoveDead: c.RemoveDead,
 		ElectionTimeout: c.Timing.Election, StableAfter: c.Timing.StableAfter, RequestTimeout: c.Timing.RequestTimeout, ProbeTimeout: n.probeTimeout(),
-		Logger: n.log, AfterMarker: c.afterMarker,
+		Logger: n.log, AfterMarker: c.AfterMarker,
 	}, membershipAdapter{n}, n.alarms, storage.Options{SnapshotBytes: c.SnapshotBytes, BeforeStore: c.beforeStore, Logger: raftlogger.New(n.log)})
 	if err == nil {
 		n.guard = n.data.Guard(n.fail)

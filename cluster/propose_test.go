@@ -1,10 +1,12 @@
-package cluster
+package cluster_test
 
 import (
 	"context"
 	"errors"
 	"testing"
 
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 )
@@ -13,9 +15,9 @@ import (
 // of commands. When it refuses a message, it proposes no part of it.
 func TestForwardedProposalsAreChecked(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	c.propose(c.follower(), "before")
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	c.Propose(c.Follower(), "before")
 	many := make([][]byte, raftfsm.MaxCommands+1)
 	for i := range many {
 		many[i] = []byte("many")
@@ -34,22 +36,22 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 			return s
 		}, [][]byte{[]byte("foreign")}, peerpb.Outcome_OUTCOME_NOT_PROPOSED},
 		"no cluster": {func(*peerpb.Scope) *peerpb.Scope { return nil }, [][]byte{[]byte("foreign")}, peerpb.Outcome_OUTCOME_NOT_PROPOSED},
-		"too large":  {nil, [][]byte{[]byte("small"), make([]byte, c.leader().cfg.MaxCommandBytes+1)}, peerpb.Outcome_OUTCOME_TOO_LARGE},
+		"too large":  {nil, [][]byte{[]byte("small"), make([]byte, c.Leader().Config().MaxCommandBytes+1)}, peerpb.Outcome_OUTCOME_TOO_LARGE},
 		"too many":   {nil, many, peerpb.Outcome_OUTCOME_TOO_LARGE},
 		"good":       {nil, [][]byte{[]byte("good")}, peerpb.Outcome_OUTCOME_APPLIED},
 	} {
 		// The same peer must lead during the whole question. On a busy machine, leaders change.
 		eventually(t, name, func() bool {
-			l, f := c.leader(), c.follower()
+			l, f := c.Leader(), c.Follower()
 			term := l.Status().Term
-			conn, err := f.mux.ControlConn(l.cfg.ID)
+			conn, err := f.Mux().ControlConn(l.ID())
 			must(t, err)
-			scope := f.members.Scope()
+			scope := f.Membership().Scope()
 			if tc.scope != nil {
 				scope = tc.scope(scope)
 			}
 			resp, err := peerpb.NewPeerClient(conn).Propose(context.Background(), &peerpb.ProposeRequest{Scope: scope, Commands: tc.commands})
-			if s := l.Status(); s.State != StateLeader || s.Term != term {
+			if s := l.Status(); s.State != cluster.StateLeader || s.Term != term {
 				return false
 			}
 			if err != nil || len(resp.GetResults()) != len(tc.commands) {
@@ -64,9 +66,9 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 			return true
 		})
 	}
-	f := c.follower()
-	c.propose(f, "after")
-	for _, got := range c.same() {
+	f := c.Follower()
+	c.Propose(f, "after")
+	for _, got := range c.WaitInSync() {
 		if got != "before" && got != "good" && got != "after" {
 			t.Errorf("applied %.20q", got)
 		}
@@ -76,19 +78,17 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 // Without a leader, clients keep trying. Proposals that they gave up must not stay in memory.
 func TestCanceledProposalsLeaveTheQueue(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.start("n1")
-	n := c.nodes["n1"]
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Start("n1")
+	n := c.Nodes["n1"]
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	for range 4 * raftfsm.MaxCommands {
-		if _, err := n.Propose(ctx, []byte("given up")); !errors.Is(err, ErrNoLeader) {
+		if _, err := n.Propose(ctx, []byte("given up")); !errors.Is(err, cluster.ErrNoLeader) {
 			t.Fatal(err)
 		}
 	}
-	n.queue.mu.Lock()
-	defer n.queue.mu.Unlock()
-	if len(n.queue.items) > 2*raftfsm.MaxCommands || n.queue.queued != 0 || n.queue.bytes != 0 {
-		t.Errorf("%d proposals are kept; %d wait, with %d bytes", len(n.queue.items), n.queue.queued, n.queue.bytes)
+	if kept, queued, bytes := n.QueueSize(); kept > 2*raftfsm.MaxCommands || queued != 0 || bytes != 0 {
+		t.Errorf("%d proposals are kept; %d wait, with %d bytes", kept, queued, bytes)
 	}
 }

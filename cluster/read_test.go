@@ -9,17 +9,19 @@ import (
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest/journal"
 	"github.com/spike-ha/spike-ha/cluster/internal/raftfsm"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
+	"github.com/spike-ha/spike-ha/cluster/internal/testkit"
 )
 
 // peerWithLog returns a peer that does not run Raft. The test writes and applies its entries.
 func peerWithLog(t *testing.T, log raft.LogStore) *Node {
-	n := &Node{lifecycle: newLifecycle(testLogger(""))}
+	n := &Node{lifecycle: newLifecycle(testkit.Logger(""))}
 	t.Cleanup(n.cancel)
 	cache, err := raft.NewLogCache(1, log)
 	must(t, err)
-	n.data, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal{}, n.fail, nil), newReadIndexer(n)
+	n.data, n.fsm, n.readIndex = &storage.Data{Cache: cache}, raftfsm.New(&journal.FSM{}, n.fail, nil), newReadIndexer(n)
 	return n
 }
 
@@ -155,4 +157,41 @@ func TestReadIndexIsOfALaterRound(t *testing.T) {
 			t.Errorf("the callers got the rounds %v, want %v", got, want)
 		}
 	})
+}
+
+func TestLearnersDoNotCount(t *testing.T) {
+	t.Parallel()
+	conf := raft.Configuration{Servers: []raft.Server{
+		{ID: "a", Suffrage: raft.Voter}, {ID: "b", Suffrage: raft.Voter}, {ID: "c", Suffrage: raft.Voter},
+		{ID: "l", Suffrage: raft.Nonvoter}, {ID: "s", Suffrage: raft.Staging},
+	}}
+	v := newVoteTally(conf, "a")
+	if v.hasQuorum() || len(v.waiting) != 2 {
+		t.Fatalf("%+v", v)
+	}
+	v.count("l", true)
+	v.count("s", true)
+	v.count("a", true) // the peer's own vote counts only once
+	v.count("x", true)
+	if v.hasQuorum() {
+		t.Error("won without a voter")
+	}
+	v.count("b", false)
+	v.count("b", true) // only the first answer of a voter counts
+	if v.hasQuorum() || v.isQuorumImpossible() {
+		t.Errorf("after one no: %+v", v)
+	}
+	v.count("c", true)
+	if !v.hasQuorum() {
+		t.Error("two of three is a majority")
+	}
+	if w := newVoteTally(conf, "l"); w.yes != 0 || w.need != 2 {
+		t.Errorf("a learner's own tally: %+v", w)
+	}
+	w := newVoteTally(conf, "a")
+	w.count("b", false)
+	w.count("c", false)
+	if !w.isQuorumImpossible() {
+		t.Error("two of three said no")
+	}
 }

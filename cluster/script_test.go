@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest/journal"
 	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
@@ -25,7 +26,7 @@ import (
 type scriptedNode struct {
 	*Node
 	t       *testing.T
-	journal *journal
+	journal *journal.FSM
 	entries *raft.InmemStore
 	inbox   chan raft.RPC // Raft's messages to n1
 
@@ -60,7 +61,7 @@ func (s *shared[T]) update(f func(T) T) {
 func script(t *testing.T, others []string, f func(*testing.T, *scriptedNode)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := &scriptedNode{t: t, journal: &journal{}, entries: raft.NewInmemStore(), inbox: make(chan raft.RPC)}
+		s := &scriptedNode{t: t, journal: &journal.FSM{}, entries: raft.NewInmemStore(), inbox: make(chan raft.RPC)}
 		s.onQuestion.set(func(string, readindex.Query) readindex.Response { return readindex.Response{Term: s.term()} })
 		s.start(append([]string{"n1"}, others...))
 		f(t, s)
@@ -78,7 +79,7 @@ func (s *scriptedNode) start(ids []string) {
 		listeners[id] = &pipes{conns: make(chan net.Conn), closed: make(chan struct{})}
 	}
 	self := Peer{ID: "n1", Address: "n1"}
-	c := Config{ID: self.ID, Dir: t.TempDir(), Peers: []Peer{self}, StateMachine: s.journal, Logger: testLogger(self.ID),
+	c := Config{ID: self.ID, Dir: t.TempDir(), Peers: []Peer{self}, StateMachine: s.journal, Logger: testkit.Logger(self.ID),
 		Listener: listeners[self.ID], Security: ca.Identity(t, self.ID)}
 	must(t, c.applyDefaultsAndValidate())
 	must(t, membership.WriteMarker(c.Dir, &peerpb.Marker{Phase: peerpb.Phase_PHASE_READY, ClusterId: make([]byte, 16),

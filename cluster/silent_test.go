@@ -1,10 +1,13 @@
-package cluster
+package cluster_test
 
 import (
 	"context"
 	"errors"
 	"testing"
 	"time"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 )
 
 // A leader falls silent, and another one takes over. A follower stops waiting for the previous
@@ -12,22 +15,20 @@ import (
 // not delayed.
 func TestUnresponsiveLeaderDoesNotBlockProposals(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(id string, cfg *Config) {
-		steady(id, cfg)
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(id string, cfg *cluster.Config) {
+		clustertest.SteadyTiming(id, cfg)
 		cfg.Timing.RequestTimeout = time.Hour
 	}
-	c.startAll()
-	old := c.leader()
+	c.StartAll()
+	old := c.Leader()
 	hold := make(chan struct{})
-	sm := c.sms[old.cfg.ID]
-	sm.mu.Lock()
-	sm.hold = hold // this leader takes proposals, and never answers
-	sm.mu.Unlock()
+	sm := c.Journals[old.ID()]
+	sm.HoldApply(hold) // this leader takes proposals, and never answers
 	defer close(hold)
 
-	follower := c.follower()
-	answers := make(chan error, 2*maxBatchesInFlight)
+	follower := c.Follower()
+	answers := make(chan error, 2*cluster.MaxBatchesInFlight)
 	for range cap(answers) {
 		go func() {
 			_, err := follower.Propose(context.Background(), []byte("forwarded"))
@@ -35,13 +36,13 @@ func TestUnresponsiveLeaderDoesNotBlockProposals(t *testing.T) {
 		}()
 	}
 	eventually(t, "the leader has something that it does not answer", func() bool {
-		return old.Status().LastIndex > old.Applied() && c.sms[follower.cfg.ID].has("forwarded")
+		return old.Status().LastIndex > old.Applied() && c.Journals[follower.ID()].Has("forwarded")
 	})
 	must(t, old.TransferLeadership(t.Context(), ""))
 	for range cap(answers) {
 		select {
 		case err := <-answers:
-			if err != nil && !errors.Is(err, ErrUnknownOutcome) {
+			if err != nil && !errors.Is(err, cluster.ErrUnknownOutcome) {
 				t.Error(err)
 			}
 		case <-time.After(time.Minute):

@@ -1,4 +1,4 @@
-package cluster
+package cluster_test
 
 import (
 	"bytes"
@@ -9,20 +9,23 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 )
 
 // A damaged snapshot names a wrong member, so the peer does not start. As a leader, it would rename
 // that member everywhere.
 func TestDamagedSnapshotDescription(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	l := c.leader()
-	c.propose(l, "only")
-	must(t, l.takeSnapshot(l.raft.Load()))
-	id := l.cfg.ID
-	c.stop(id)
-	list, err := filepath.Glob(filepath.Join(c.dir, id, "snapshots", "*", "meta.json"))
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	l := c.Leader()
+	c.Propose(l, "only")
+	must(t, l.TakeSnapshot())
+	id := l.ID()
+	c.Stop(id)
+	list, err := filepath.Glob(filepath.Join(c.Dir, id, "snapshots", "*", "meta.json"))
 	must(t, err)
 	for _, path := range list {
 		b, err := os.ReadFile(path)
@@ -33,13 +36,13 @@ func TestDamagedSnapshotDescription(t *testing.T) {
 		b[at+1] ^= 1
 		must(t, os.WriteFile(path, b, 0o600))
 	}
-	if err := c.tryStart(id); len(list) == 0 || !errors.Is(err, ErrCorruptSnapshot) {
+	if err := c.TryStart(id); len(list) == 0 || !errors.Is(err, cluster.ErrCorruptSnapshot) {
 		t.Errorf("started from %d damaged snapshots: %v", len(list), err)
 	}
 }
 
 // unrestorableStateMachine is a state machine that cannot read any snapshot.
-type unrestorableStateMachine struct{ StateMachine }
+type unrestorableStateMachine struct{ cluster.StateMachine }
 
 func (unrestorableStateMachine) Restore(io.Reader) error {
 	return errors.New("it has too many of something")
@@ -49,19 +52,19 @@ func (unrestorableStateMachine) Restore(io.Reader) error {
 // remove the data, because all peers may have the same snapshot.
 func TestRefusedSnapshotIsNotDamaged(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1")
-	c.start("n1")
-	l := c.leader()
-	c.propose(l, "only")
-	must(t, l.takeSnapshot(l.raft.Load()))
-	c.stop("n1")
-	c.tune = func(_ string, cfg *Config) { cfg.StateMachine = unrestorableStateMachine{cfg.StateMachine} }
-	err := c.tryStart("n1")
-	if !errors.Is(err, ErrUnreadableSnapshot) || errors.Is(err, ErrCorruptSnapshot) || strings.Contains(err.Error(), "remove") {
+	c := clustertest.New(t, "n1")
+	c.Start("n1")
+	l := c.Leader()
+	c.Propose(l, "only")
+	must(t, l.TakeSnapshot())
+	c.Stop("n1")
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.StateMachine = unrestorableStateMachine{cfg.StateMachine} }
+	err := c.TryStart("n1")
+	if !errors.Is(err, cluster.ErrUnreadableSnapshot) || errors.Is(err, cluster.ErrCorruptSnapshot) || strings.Contains(err.Error(), "remove") {
 		t.Errorf("the state machine refused its snapshot: %v", err)
 	}
-	c.tune = nil
-	c.start("n1") // the data has not changed
+	c.Configure = nil
+	c.Start("n1") // the data has not changed
 }
 
 // A leader with a damaged snapshot cannot bring a follower up to date. It stops, so that another
@@ -72,19 +75,19 @@ func TestSlowDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 	for find, place := range map[string][]byte{"meta.json": []byte(`"Index":`), "state.bin": nil} {
 		t.Run(find, func(t *testing.T) {
 			t.Parallel()
-			c := newTestCluster(t, "n1", "n2", "n3")
-			c.tune = func(id string, cfg *Config) {
+			c := clustertest.New(t, "n1", "n2", "n3")
+			c.Configure = func(id string, cfg *cluster.Config) {
 				cfg.SnapshotBytes = 64 << 10
-				manual(id, cfg) // only a leader opens its snapshots
+				clustertest.ManualElections(id, cfg) // only a leader opens its snapshots
 			}
-			c.startAll()
-			l, late := c.elect("n1"), "n3"
-			c.stop(late)
+			c.StartAll()
+			l, late := elect(c, "n1"), "n3"
+			c.Stop(late)
 			writeUntilCompacted(t, c, l, 20)
 			damaged := map[string]bool{}
 			// damage damages all snapshots. It reports whether another one is being written.
 			damage := func() (making bool) {
-				list, err := filepath.Glob(filepath.Join(l.cfg.Dir, "snapshots", "*", find))
+				list, err := filepath.Glob(filepath.Join(l.Config().Dir, "snapshots", "*", find))
 				must(t, err)
 				for _, path := range list {
 					if strings.HasSuffix(filepath.Dir(path), ".tmp") {
@@ -92,7 +95,7 @@ func TestSlowDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 					} else if b, err := os.ReadFile(path); err == nil && !damaged[path] {
 						b[bytes.Index(b, place)+len(place)] ^= 1
 						// The leader must not see half of this write. A failure means that the snapshot was just removed.
-						spare := filepath.Join(c.dir, "damaged")
+						spare := filepath.Join(c.Dir, "damaged")
 						damaged[path] = os.WriteFile(spare, b, 0o600) == nil && os.Rename(spare, path) == nil
 					}
 				}
@@ -111,13 +114,13 @@ func TestSlowDamagedSnapshotAtRunTimeStopsThePeer(t *testing.T) {
 				}
 			}
 			<-l.Done()
-			if !errors.Is(l.Err(), ErrCorruptSnapshot) {
+			if !errors.Is(l.Err(), cluster.ErrCorruptSnapshot) {
 				t.Errorf("it stopped because of: %v", l.Err())
 			}
-			delete(c.nodes, l.cfg.ID)
-			c.start(late)
-			c.propose(c.elect("n2"), "others go on")
-			c.same()
+			delete(c.Nodes, l.ID())
+			c.Start(late)
+			c.Propose(elect(c, "n2"), "others go on")
+			c.WaitInSync()
 		})
 	}
 }

@@ -1,4 +1,4 @@
-package cluster
+package cluster_test
 
 import (
 	"context"
@@ -10,19 +10,21 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	bbolterrors "go.etcd.io/bbolt/errors"
 
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
 // A peer with a damaged vote does not start, because it could vote twice in a term.
 func TestDamagedVote(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	l := c.leader()
-	c.propose(l, "only")
-	id := l.cfg.ID
-	c.stop(id)
-	path := filepath.Join(c.dir, id, storage.LogFile)
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	l := c.Leader()
+	c.Propose(l, "only")
+	id := l.ID()
+	c.Stop(id)
+	path := filepath.Join(c.Dir, id, storage.LogFile)
 	bolt, err := raftboltdb.NewBoltStore(path)
 	must(t, err)
 	voted, err := bolt.Get([]byte("Vote"))
@@ -30,8 +32,8 @@ func TestDamagedVote(t *testing.T) {
 	voted[7] ^= 1
 	must(t, bolt.Set([]byte("Vote"), voted))
 	must(t, bolt.Close())
-	var corrupt *CorruptLogError
-	if err := c.tryStart(id); !errors.As(err, &corrupt) {
+	var corrupt *cluster.CorruptLogError
+	if err := c.TryStart(id); !errors.As(err, &corrupt) {
 		t.Errorf("started: %v", err)
 	}
 }
@@ -40,14 +42,14 @@ func TestDamagedVote(t *testing.T) {
 // again.
 func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	f := c.follower()
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	f := c.Follower()
 	damage := func() { // in a transaction, so that a concurrent write of bbolt is not damaged
-		b, err := f.data.Log.RawStore().Get([]byte("Vote"))
+		b, err := f.Data().Log.RawStore().Get([]byte("Vote"))
 		if err == nil {
 			b[len(b)-1]++ // an exclusive or would repair the byte the second time
-			err = f.data.Log.RawStore().Set([]byte("Vote"), b)
+			err = f.Data().Log.RawStore().Set([]byte("Vote"), b)
 		}
 		// The peer has just stopped, or has not voted yet.
 		if err != nil && !errors.Is(err, bbolterrors.ErrDatabaseNotOpen) && !errors.Is(err, raftboltdb.ErrKeyNotFound) {
@@ -61,12 +63,12 @@ func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 		default:
 		}
 		damage() // repeated, because a candidate writes its vote again
-		for id, n := range c.nodes {
-			if n.isLeader() {
+		for id, n := range c.Nodes {
+			if n.IsLeader() {
 				ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 				defer cancel()
-				for other := range c.nodes {
-					if other != id && other != f.cfg.ID {
+				for other := range c.Nodes {
+					if other != id && other != f.ID() {
 						_ = n.TransferLeadership(ctx, other) // the other peer then asks for votes
 					}
 				}
@@ -74,14 +76,14 @@ func TestDamagedVoteAtRunTimeStopsThePeer(t *testing.T) {
 		}
 		return false
 	})
-	var corrupt *CorruptLogError
+	var corrupt *cluster.CorruptLogError
 	if err := f.Err(); !errors.As(err, &corrupt) {
 		t.Errorf("it stopped because of: %v", err)
 	}
-	delete(c.nodes, f.cfg.ID)
-	c.propose(c.leader(), "others go on")
-	var again *CorruptLogError
-	if err := c.tryStart(f.cfg.ID); !errors.As(err, &again) {
+	delete(c.Nodes, f.ID())
+	c.Propose(c.Leader(), "others go on")
+	var again *cluster.CorruptLogError
+	if err := c.TryStart(f.ID()); !errors.As(err, &again) {
 		t.Errorf("started again: %v", err)
 	}
 }

@@ -1,16 +1,18 @@
-package cluster
+package cluster_test
 
 import (
 	"context"
 	"errors"
 	"testing"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 )
 
 // sampleCounts returns the number of observations in each histogram of n, by name.
-func sampleCounts(t *testing.T, n *Node) map[string]uint64 {
+func sampleCounts(t *testing.T, n *cluster.Node) map[string]uint64 {
 	t.Helper()
 	registry := prometheus.NewRegistry()
 	for _, h := range n.Histograms() {
@@ -31,16 +33,16 @@ func sampleCounts(t *testing.T, n *Node) map[string]uint64 {
 // snapshots.
 func TestStatsCountProposalsAndElections(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = steady
-	c.startAll()
-	l, f := c.leader(), c.follower()
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = clustertest.SteadyTiming
+	c.StartAll()
+	l, f := c.Leader(), c.Follower()
 	before, there := f.Stats(), l.Stats()
 	countsBefore := sampleCounts(t, f)
 	for range 3 {
-		c.propose(f, "abc")
+		c.Propose(f, "abc")
 	}
-	if _, err := f.Propose(context.Background(), make([]byte, f.cfg.MaxCommandBytes+1)); !errors.Is(err, ErrTooLarge) {
+	if _, err := f.Propose(context.Background(), make([]byte, f.Config().MaxCommandBytes+1)); !errors.Is(err, cluster.ErrTooLarge) {
 		t.Errorf("too large: %v", err)
 	}
 	if _, err := f.WaitRead(context.Background()); err != nil {
@@ -57,7 +59,7 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 	if now := l.Stats(); now.Applied != there.Applied || now.Elections == 0 || now.LeaderChanges == 0 || s.LeaderChanges == 0 {
 		t.Errorf("the leader: %+v, before %+v", now, there)
 	}
-	if err := l.takeSnapshot(l.raft.Load()); err != nil {
+	if err := l.TakeSnapshot(); err != nil {
 		t.Fatal(err)
 	}
 	if taken := l.Stats().SnapshotsTaken; taken.Count != 1 || taken.LastBytes <= 0 || taken.LastDuration <= 0 {
@@ -68,10 +70,10 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 	if n, err := l.FailureTolerance(); n != 1 || err != nil {
 		t.Errorf("of three: %d, %v", n, err)
 	}
-	if _, err := f.FailureTolerance(); !errors.Is(err, ErrNoLeader) {
+	if _, err := f.FailureTolerance(); !errors.Is(err, cluster.ErrNoLeader) {
 		t.Errorf("a follower: %v", err)
 	}
-	c.stop(f.cfg.ID)
+	c.Stop(f.ID())
 	if n, err := l.FailureTolerance(); n != 0 || err != nil {
 		t.Errorf("of three, one down: %d, %v", n, err)
 	}
@@ -84,35 +86,18 @@ func TestStatsCountProposalsAndElections(t *testing.T) {
 // not received.
 func TestStatusReportsLag(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	f := c.follower()
-	c.propose(f, "a")
-	var s Status
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	f := c.Follower()
+	c.Propose(f, "a")
+	var s cluster.Status
 	eventually(t, "told of what is committed, and no lag", func() bool {
 		s = f.Status()
-		heard := f.transport.LeaderCommit.Load()
+		heard := f.Transport().LeaderCommit.Load()
 		return s.Lag == 0 && heard > 0 && heard >= s.CommitIndex && s.AppliedIndex > 0
 	})
-	f.transport.LeaderCommit.Store(s.CommitIndex + 7)
+	f.Transport().LeaderCommit.Store(s.CommitIndex + 7)
 	if got := f.Status().Lag; got != 7 {
 		t.Errorf("7 entries away: %d", got)
-	}
-}
-
-// A peer whose watchdog no longer runs is not alive. See also stopsWithoutProgress.
-func TestCheckAliveFailsWhenWatchdogStops(t *testing.T) {
-	t.Parallel()
-	n := &Node{lifecycle: newLifecycle(testLogger("")), cfg: Config{Timing: Timing{DiskTimeout: time.Second}}, watchdogStats: watchdogStats{started: time.Now().Add(-time.Minute)}}
-	if err := n.CheckAlive(); err != nil {
-		t.Errorf("not running yet: %v", err)
-	}
-	n.running.Store(true)
-	if err := n.CheckAlive(); !errors.Is(err, ErrNoProgress) {
-		t.Errorf("nobody looked for a minute: %v", err)
-	}
-	n.watchdogStats.last.Store(int64(time.Minute))
-	if err := n.CheckAlive(); err != nil {
-		t.Errorf("looked just now: %v", err)
 	}
 }

@@ -1,4 +1,4 @@
-package cluster
+package cluster_test
 
 import (
 	"context"
@@ -12,54 +12,56 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/cluster/internal/alarm"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 )
 
 // withManualWatchdogTicks stops the time of the watchdog: it counts only the ticks that the test gives it. Each of its
 // bounds is 8 ticks.
-func withManualWatchdogTicks(_ string, cfg *Config) {
+func withManualWatchdogTicks(_ string, cfg *cluster.Config) {
 	cfg.Timing.ProgressTimeout, cfg.Timing.DiskStall, cfg.Timing.DiskTimeout = time.Second, time.Second, time.Second
-	cfg.watchdogTicks = make(chan time.Time)
+	cfg.SetWatchdogTicks(make(chan time.Time))
 }
 
 // tick gives the watchdog of n one tick. It returns false when the watchdog has stopped the peer.
-func tick(n *Node) bool {
+func tick(n *cluster.Node) bool {
 	select {
-	case n.cfg.watchdogTicks <- time.Time{}:
+	case n.WatchdogTicks() <- time.Time{}:
 		return true
-	case <-n.raftHung:
+	case <-n.RaftHung():
 		return false
 	}
 }
 
 // tickAfterLoop gives a tick once the main loop has taken a message. So a slow machine never looks like a hang.
-func tickAfterLoop(n *Node) bool {
+func tickAfterLoop(n *cluster.Node) bool {
 	select {
-	case <-n.transport.Probe():
+	case <-n.Transport().Probe():
 		return tick(n)
-	case <-n.raftHung:
+	case <-n.RaftHung():
 		return false
 	}
 }
 
 // keepsRunning fails the test if the watchdog stops the peer within four times its bound.
-func keepsRunning(t *testing.T, n *Node) {
+func keepsRunning(t *testing.T, n *cluster.Node) {
 	t.Helper()
 	for range 32 {
 		if !tickAfterLoop(n) {
 			<-n.Done()
-			t.Fatalf("%s stopped: %v", n.cfg.ID, n.Err())
+			t.Fatalf("%s stopped: %v", n.ID(), n.Err())
 		}
 	}
 }
 
 // stopsWithoutProgress calls step, which gives a tick, until the watchdog has stopped the peer for this reason.
-func stopsWithoutProgress(t *testing.T, n *Node, why string, step func(*Node) bool) {
+func stopsWithoutProgress(t *testing.T, n *cluster.Node, why string, step func(*cluster.Node) bool) {
 	t.Helper()
 	eventually(t, "the watchdog to stop the peer", func() bool { return !step(n) })
 	<-n.Done()
-	if err := n.Err(); !errors.Is(err, ErrNoProgress) || !strings.Contains(err.Error(), why) {
+	if err := n.Err(); !errors.Is(err, cluster.ErrNoProgress) || !strings.Contains(err.Error(), why) {
 		t.Errorf("it stopped because of %v", err)
 	}
 	if n.CheckAlive() == nil {
@@ -71,22 +73,22 @@ func stopsWithoutProgress(t *testing.T, n *Node, why string, step func(*Node) bo
 // works again, the previous leader follows, and its unfinished write is in no log.
 func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
+	c := clustertest.New(t, "n1", "n2", "n3")
 	var hung atomic.Pointer[string]
 	release := make(chan struct{})
-	c.tune = func(id string, cfg *Config) {
+	c.Configure = func(id string, cfg *cluster.Config) {
 		cfg.Timing.DiskStall, cfg.Timing.DiskTimeout = 500*time.Millisecond, time.Hour
-		cfg.beforeStore = func() error {
+		cfg.SetBeforeStore(func() error {
 			if at := hung.Load(); at != nil && *at == id {
 				<-release
 			}
 			return nil
-		}
+		})
 	}
-	c.startAll()
-	old := c.leader()
-	c.propose(old, "before")
-	hung.Store(&old.cfg.ID)
+	c.StartAll()
+	old := c.Leader()
+	c.Propose(old, "before")
+	hung.Store(new(old.ID()))
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	lost := make(chan error, 1)
@@ -94,16 +96,16 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 		_, err := old.Propose(ctx, []byte("lost"))
 		lost <- err
 	}()
-	var next *Node
+	var next *cluster.Node
 	eventually(t, "another leader", func() bool {
-		for _, n := range c.nodes {
-			if n != old && n.isLeader() {
+		for _, n := range c.Nodes {
+			if n != old && n.IsLeader() {
 				next = n
 			}
 		}
 		return next != nil
 	})
-	c.propose(next, "during")
+	c.Propose(next, "during")
 	if s := old.Status(); old.Stats().DiskStalls == 0 || len(s.Alarms) != 1 || s.Alarms[0].Kind != alarm.DiskStalls {
 		t.Errorf("the old leader says %d stalls, alarms %v", old.Stats().DiskStalls, s.Alarms)
 	}
@@ -112,12 +114,12 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 	}
 	hung.Store(nil)
 	close(release)
-	if err := <-lost; !errors.Is(err, ErrUnknownOutcome) {
+	if err := <-lost; !errors.Is(err, cluster.ErrUnknownOutcome) {
 		t.Errorf("the proposer was told: %v", err)
 	}
-	eventually(t, "the old leader to follow", func() bool { return old.Status().State == StateFollower && old.leaderID() != "" })
-	c.propose(old, "after")
-	if got := strings.Join(c.same(), " "); strings.Contains(got, "lost") || !strings.Contains(got, "during") || !strings.Contains(got, "after") {
+	eventually(t, "the old leader to follow", func() bool { return old.Status().State == cluster.StateFollower && old.Status().Leader != "" })
+	c.Propose(old, "after")
+	if got := strings.Join(c.WaitInSync(), " "); strings.Contains(got, "lost") || !strings.Contains(got, "during") || !strings.Contains(got, "after") {
 		t.Errorf("applied %s", got)
 	}
 	if bad := compareLogs(c); bad != "" {
@@ -127,44 +129,42 @@ func TestLeaderWhoseDiskHangsIsReplaced(t *testing.T) {
 }
 
 // offerSnapshot sends a snapshot to a peer, as a leader does for a peer that lags.
-func offerSnapshot(l, to *Node) {
-	r := to.raft.Load()
-	req := &raft.InstallSnapshotRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(l.cfg.ID), Addr: []byte(l.cfg.ID)},
+func offerSnapshot(l, to *cluster.Node) {
+	r := to.Raft()
+	req := &raft.InstallSnapshotRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(l.ID()), Addr: []byte(l.ID())},
 		SnapshotVersion: raft.SnapshotVersionMax, Term: r.CurrentTerm(), LastLogIndex: r.LastIndex() + 1000, LastLogTerm: r.CurrentTerm(),
 		Configuration: raft.EncodeConfiguration(r.GetConfiguration().Configuration()), ConfigurationIndex: 1}
-	to.transport.Install(raft.RPC{Command: req, Reader: strings.NewReader(""), RespChan: make(chan raft.RPCResponse, 1)}, req)
+	to.Transport().Install(raft.RPC{Command: req, Reader: strings.NewReader(""), RespChan: make(chan raft.RPCResponse, 1)}, req)
 }
 
 // The state machine does not return from an entry.
 func TestStuckStateMachineStopsThePeer(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = withManualWatchdogTicks
-	c.startAll()
-	l, f := c.leader(), c.follower()
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = withManualWatchdogTicks
+	c.StartAll()
+	l, f := c.Leader(), c.Follower()
 	hold := make(chan struct{})
 	defer close(hold)
-	sm := c.sms[f.cfg.ID]
-	sm.mu.Lock()
-	sm.hold = hold
-	sm.mu.Unlock()
-	c.propose(l, "stuck")
-	delete(c.nodes, f.cfg.ID)
-	eventually(t, "the entry", func() bool { return f.fsm.ApplySeq()%2 == 1 })
+	sm := c.Journals[f.ID()]
+	sm.HoldApply(hold)
+	c.Propose(l, "stuck")
+	delete(c.Nodes, f.ID())
+	eventually(t, "the entry", func() bool { return f.FSM().ApplySeq()%2 == 1 })
 	// The peer f accepts the snapshot, and cannot restore it. This is no reason to wait longer. It
 	// cannot ask whether the others hold what the snapshot covers.
-	for _, p := range c.peers {
-		if p.ID != f.cfg.ID {
-			c.net.cut(p.ID, f.cfg.ID)
+	for _, p := range c.Peers {
+		if p.ID != f.ID() {
+			c.Net.Cut(p.ID, f.ID())
 		}
 	}
 	offerSnapshot(l, f)
-	eventually(t, "an install", f.transport.IsInstalling)
+	eventually(t, "an install", f.Transport().IsInstalling)
 	stopsWithoutProgress(t, f, "the state machine is stuck", tick)
-	c.propose(c.leader(), "after")
+	c.Propose(c.Leader(), "after")
 	// The data is intact, so a new process could use it. In this test, the old Node locks the
 	// directory as long as its state machine hangs.
-	if err := c.tryStart(f.cfg.ID); !errors.Is(err, ErrDirInUse) {
+	if err := c.TryStart(f.ID()); !errors.Is(err, cluster.ErrDirInUse) {
 		t.Errorf("a second life began: %v", err)
 	}
 }
@@ -172,10 +172,10 @@ func TestStuckStateMachineStopsThePeer(t *testing.T) {
 // The main loop waits for an event that never comes.
 func TestStuckMainLoopStopsThePeer(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = withManualWatchdogTicks
-	c.startAll()
-	l, f := c.leader(), c.follower()
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = withManualWatchdogTicks
+	c.StartAll()
+	l, f := c.Leader(), c.Follower()
 	// The library waits until a blocking observer is read.
 	blocked := make(chan raft.Observation)
 	// The observer blocks when there is no leader any more.
@@ -183,12 +183,12 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 		lost, ok := o.Data.(raft.LeaderObservation)
 		return ok && lost.LeaderID == ""
 	})
-	f.raft.Load().RegisterObserver(o)
-	for _, p := range c.peers {
-		c.net.cut(f.cfg.ID, p.ID)
+	f.Raft().RegisterObserver(o)
+	for _, p := range c.Peers {
+		c.Net.Cut(f.ID(), p.ID)
 	}
-	eventually(t, "no leader", func() bool { _, id := f.raft.Load().LeaderWithID(); return id == "" })
-	delete(c.nodes, f.cfg.ID)
+	eventually(t, "no leader", func() bool { _, id := f.Raft().LeaderWithID(); return id == "" })
+	delete(c.Nodes, f.ID())
 	offerSnapshot(l, f) // f does not accept the snapshot
 	stopsWithoutProgress(t, f, "the Raft main loop", tick)
 	for { // lets the main loop end, for the leak test
@@ -197,7 +197,7 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 			continue
 		case <-time.After(500 * time.Millisecond):
 		}
-		if lock, err := storage.LockDir(filepath.Join(c.dir, f.cfg.ID)); err == nil {
+		if lock, err := storage.LockDir(filepath.Join(c.Dir, f.ID())); err == nil {
 			_ = lock.Close()
 			return
 		}
@@ -207,13 +207,13 @@ func TestStuckMainLoopStopsThePeer(t *testing.T) {
 // A leader refuses proposals because of a transfer that was never requested.
 func TestTransferThatNeverEndsStopsTheLeader(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1")
-	c.tune = withManualWatchdogTicks
-	c.startAll()
-	l := c.leader()
-	delete(c.nodes, "n1")
-	stopsWithoutProgress(t, l, "a leadership transfer", func(n *Node) bool {
-		n.queue.transferRejections.Add(1) // the queue counts this when the library refuses a proposal
+	c := clustertest.New(t, "n1")
+	c.Configure = withManualWatchdogTicks
+	c.StartAll()
+	l := c.Leader()
+	delete(c.Nodes, "n1")
+	stopsWithoutProgress(t, l, "a leadership transfer", func(n *cluster.Node) bool {
+		n.CountTransferRejection() // the queue counts this when the library refuses a proposal
 		return tickAfterLoop(n)
 	})
 }
@@ -221,17 +221,17 @@ func TestTransferThatNeverEndsStopsTheLeader(t *testing.T) {
 // A leader commits none of its entries. It stops only when a majority answers.
 func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(id string, cfg *Config) {
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(id string, cfg *cluster.Config) {
 		withManualWatchdogTicks(id, cfg)
 		if id == "n1" { // n1 leads without a majority
 			cfg.Timing.Heartbeat, cfg.Timing.Election, cfg.Timing.Lease = time.Hour, time.Hour, time.Hour
 		}
 	}
-	c.startAll()
+	c.StartAll()
 	eventually(t, "n1 leads", func() bool {
-		l := c.leader()
-		if l.cfg.ID == "n1" {
+		l := c.Leader()
+		if l.ID() == "n1" {
 			return true
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
@@ -239,22 +239,22 @@ func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 		_ = l.TransferLeadership(ctx, "n1")
 		return false
 	})
-	l := c.nodes["n1"]
-	c.propose(l, "before")
-	c.net.cut("n1", "n2")
-	c.net.cut("n1", "n3")
+	l := c.Nodes["n1"]
+	c.Propose(l, "before")
+	c.Net.Cut("n1", "n2")
+	c.Net.Cut("n1", "n3")
 	go func() {
 		_, _ = l.Propose(t.Context(), []byte("alone"))
 	}()
 	eventually(t, "an entry that is not committed", func() bool { s := l.Status(); return s.LastIndex > s.CommitIndex })
 	keepsRunning(t, l)
-	if s := l.Status(); s.State != StateLeader || l.Err() != nil {
+	if s := l.Status(); s.State != cluster.StateLeader || l.Err() != nil {
 		t.Fatalf("without a majority: %v, %v", s.State, l.Err())
 	}
-	delete(c.nodes, "n1")
-	stopsWithoutProgress(t, l, "was not committed", func(n *Node) bool {
+	delete(c.Nodes, "n1")
+	stopsWithoutProgress(t, l, "was not committed", func(n *cluster.Node) bool {
 		// As if the followers' main loops answered, and the library did not count the answers.
-		n.transport.FollowerStats("n2").Responses.Add(1)
+		n.Transport().FollowerStats("n2").Responses.Add(1)
 		return tickAfterLoop(n)
 	})
 }
@@ -262,41 +262,41 @@ func TestSlowLeaderThatCommitsNothing(t *testing.T) {
 // In these conditions nothing moves, and the watchdog must not stop a peer.
 func TestSlowIdleClusterDoesNotTripWatchdog(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = withManualWatchdogTicks
-	c.startAll()
-	l := c.leader()
-	c.propose(l, "before")
-	c.same()
-	for _, n := range c.nodes { // an idle cluster
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = withManualWatchdogTicks
+	c.StartAll()
+	l := c.Leader()
+	c.Propose(l, "before")
+	c.WaitInSync()
+	for _, n := range c.Nodes { // an idle cluster
 		keepsRunning(t, n)
 	}
-	for _, p := range c.peers {
-		if p.ID != l.cfg.ID {
-			c.net.cut(l.cfg.ID, p.ID)
+	for _, p := range c.Peers {
+		if p.ID != l.ID() {
+			c.Net.Cut(l.ID(), p.ID)
 		}
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 500*time.Millisecond)
 	_, _ = l.Propose(ctx, []byte("alone")) // n1 no longer leads, or finds that out now
 	cancel()
-	eventually(t, "the leader to step down", func() bool { return !l.isLeader() })
+	eventually(t, "the leader to step down", func() bool { return !l.IsLeader() })
 	keepsRunning(t, l)
-	c.net.heal()
-	c.propose(c.leader(), "after")
-	c.same()
+	c.Net.Heal()
+	c.Propose(c.Leader(), "after")
+	c.WaitInSync()
 }
 
 // compareLogs returns a difference between the logs or the state machines of the nodes, or "" when
 // there is none.
-func compareLogs(c *testCluster) string {
+func compareLogs(c *clustertest.Cluster) string {
 	type at struct{ index, term uint64 }
 	type entry struct{ peer, data string }
 	seen := map[at]entry{}
-	for id, n := range c.nodes {
-		last, _ := n.data.Log.LastIndex()
+	for id, n := range c.Nodes {
+		last, _ := n.Data().Log.LastIndex()
 		for i := uint64(1); i <= last; i++ {
 			var l raft.Log
-			if n.data.Log.GetLog(i, &l) != nil {
+			if n.Data().Log.GetLog(i, &l) != nil {
 				continue
 			}
 			k, e := at{l.Index, l.Term}, entry{id, fmt.Sprint(l.Type, string(l.Data))}
@@ -306,7 +306,7 @@ func compareLogs(c *testCluster) string {
 			seen[k] = e
 		}
 	}
-	a, b := c.sms["n2"].all(), c.sms["n1"].all()
+	a, b := c.Journals["n2"].All(), c.Journals["n1"].All()
 	if fmt.Sprint(a) != fmt.Sprint(b) {
 		return fmt.Sprintf("state machines differ: %d and %d commands", len(a), len(b))
 	}

@@ -5,6 +5,7 @@ package testkit
 import (
 	"encoding/hex"
 	"flag"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"testing"
@@ -54,4 +55,12 @@ func CheckGolden(t *testing.T, name string, b []byte) {
 	if string(file) != now {
 		t.Errorf("%s changed: data on disks and peers of the released version would not be understood.\nnow:\n%s", path, now)
 	}
+}
+
+// Logger returns the logger of the peer id. It is silent unless CLUSTER_LOG is set.
+func Logger(id string) *slog.Logger {
+	if os.Getenv("CLUSTER_LOG") == "" {
+		return slog.New(slog.DiscardHandler)
+	}
+	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelInfo})).With("at", id)
 }

@@ -1,4 +1,4 @@
-package cluster
+package membership_test
 
 import (
 	"context"
@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/storage"
 	"github.com/spike-ha/spike-ha/cluster/membership"
@@ -22,11 +24,11 @@ func TestFormingSurvivesACrashAtEachStep(t *testing.T) {
 		for _, phase := range []peerpb.Phase{peerpb.Phase_PHASE_PREPARED, peerpb.Phase_PHASE_READY, peerpb.Phase_PHASE_STARTED} {
 			t.Run(fmt.Sprintf("%s/%s", id, phase), func(t *testing.T) {
 				t.Parallel()
-				c := newTestCluster(t, "n1", "n2", "n3")
+				c := clustertest.New(t, "n1", "n2", "n3")
 				reached := make(chan struct{})
-				c.tune = func(at string, cfg *Config) {
+				c.Configure = func(at string, cfg *cluster.Config) {
 					if at == id {
-						cfg.afterMarker = func(ctx context.Context, p peerpb.Phase) error {
+						cfg.AfterMarker = func(ctx context.Context, p peerpb.Phase) error {
 							if p != phase {
 								return nil
 							}
@@ -36,20 +38,20 @@ func TestFormingSurvivesACrashAtEachStep(t *testing.T) {
 						}
 					}
 				}
-				c.startAll()
+				c.StartAll()
 				select {
 				case <-reached:
 				case <-time.After(20 * time.Second):
 					t.Fatal("the step was not reached")
 				}
-				c.stop(id)
-				c.tune = nil
-				c.start(id)
-				c.leader()
-				c.propose(c.nodes[id], "formed")
-				c.same()
-				want, _, _ := c.nodes["n3"].Identity()
-				for at, n := range c.nodes {
+				c.Stop(id)
+				c.Configure = nil
+				c.Start(id)
+				c.Leader()
+				c.Propose(c.Nodes[id], "formed")
+				c.WaitInSync()
+				want, _, _ := c.Nodes["n3"].Identity()
+				for at, n := range c.Nodes {
 					if got, _, ok := n.Identity(); !ok || got != want {
 						t.Errorf("%s is of cluster %x, n3 of %x", at, got, want)
 					}
@@ -61,27 +63,27 @@ func TestFormingSurvivesACrashAtEachStep(t *testing.T) {
 
 func TestPeersWithDifferentListsDoNotForm(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(id string, cfg *Config) {
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n3" {
-			cfg.Peers = append(append([]Peer(nil), cfg.Peers...), Peer{ID: "n4", Address: "127.0.0.1:1"})
+			cfg.Peers = append(append([]cluster.Peer(nil), cfg.Peers...), cluster.Peer{ID: "n4", Address: "127.0.0.1:1"})
 		}
 	}
-	c.startAll()
+	c.StartAll()
 	for _, id := range []string{"n1", "n3"} {
 		eventually(t, id+" says that the lists differ", func() bool {
-			return errors.Is(c.nodes[id].Status().Problem, ErrPeerListMismatch)
+			return errors.Is(c.Nodes[id].Status().Problem, cluster.ErrPeerListMismatch)
 		})
 	}
-	for id, n := range c.nodes {
-		if s := n.Status(); s.Formed || s.State != StateForming {
+	for id, n := range c.Nodes {
+		if s := n.Status(); s.Formed || s.State != cluster.StateForming {
 			t.Errorf("%s formed: %+v", id, s)
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
-		if _, err := n.Propose(ctx, []byte("x")); !errors.Is(err, ErrNoLeader) && !errors.Is(err, ErrNotReady) {
+		if _, err := n.Propose(ctx, []byte("x")); !errors.Is(err, cluster.ErrNoLeader) && !errors.Is(err, cluster.ErrNotReady) {
 			t.Errorf("propose while forming: %v", err)
 		}
-		if _, err := n.WaitRead(ctx); !errors.Is(err, ErrNotReady) {
+		if _, err := n.WaitRead(ctx); !errors.Is(err, cluster.ErrNotReady) {
 			t.Errorf("read while forming: %v", err)
 		}
 		cancel()
@@ -90,15 +92,15 @@ func TestPeersWithDifferentListsDoNotForm(t *testing.T) {
 
 func TestNoClusterWithAnImpostor(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = func(id string, cfg *Config) {
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = func(id string, cfg *cluster.Config) {
 		if id == "n2" { // this peer answers with the identity of n3
-			cfg.Security = c.ca.Identity(t, "n3")
+			cfg.Security = c.CA.Identity(t, "n3")
 		}
 	}
-	c.startAll()
-	n := c.nodes["n1"]
-	eventually(t, "n1 says that it does not proceed", func() bool { return errors.Is(n.Status().Problem, ErrNotReady) })
+	c.StartAll()
+	n := c.Nodes["n1"]
+	eventually(t, "n1 says that it does not proceed", func() bool { return errors.Is(n.Status().Problem, cluster.ErrNotReady) })
 	if s := n.Status(); s.Formed {
 		t.Error("formed with an impostor")
 	}
@@ -110,31 +112,31 @@ func TestWipedPeerIsRefused(t *testing.T) {
 	for _, id := range []string{"n1", "n3"} {
 		t.Run(id, func(t *testing.T) {
 			t.Parallel()
-			c := newTestCluster(t, "n1", "n2", "n3")
-			c.startAll()
-			c.leader()
-			c.propose(c.nodes["n2"], "a")
-			was, _, _ := c.nodes["n2"].Identity()
-			c.stop(id)
-			must(t, os.RemoveAll(filepath.Join(c.dir, id)))
-			c.start(id)
+			c := clustertest.New(t, "n1", "n2", "n3")
+			c.StartAll()
+			c.Leader()
+			c.Propose(c.Nodes["n2"], "a")
+			was, _, _ := c.Nodes["n2"].Identity()
+			c.Stop(id)
+			must(t, os.RemoveAll(filepath.Join(c.Dir, id)))
+			c.Start(id)
 			eventually(t, "the wiped peer says so", func() bool {
-				return errors.Is(c.nodes[id].Status().Problem, ErrVoterWiped)
+				return errors.Is(c.Nodes[id].Status().Problem, cluster.ErrVoterWiped)
 			})
-			if s := c.nodes[id].Status(); s.Formed || s.State != StateForming {
+			if s := c.Nodes[id].Status(); s.Formed || s.State != cluster.StateForming {
 				t.Errorf("wiped peer: %+v", s)
 			}
-			c.propose(c.nodes["n2"], "b")
-			if now, _, _ := c.nodes["n2"].Identity(); now != was {
+			c.Propose(c.Nodes["n2"], "b")
+			if now, _, _ := c.Nodes["n2"].Identity(); now != was {
 				t.Error("the cluster's identity changed")
 			}
 			if id == "n1" {
 				return
 			}
-			c.stop("n1") // the coordinator repeats that it is ready
-			c.start("n1")
+			c.Stop("n1") // the coordinator repeats that it is ready
+			c.Start("n1")
 			eventually(t, "the coordinator names the wiped peer", func() bool {
-				return errors.Is(c.nodes["n1"].Status().Problem, ErrVoterWiped)
+				return errors.Is(c.Nodes["n1"].Status().Problem, cluster.ErrVoterWiped)
 			})
 		})
 	}
@@ -142,23 +144,23 @@ func TestWipedPeerIsRefused(t *testing.T) {
 
 func TestDataOfAnotherClusterIsRejected(t *testing.T) {
 	t.Parallel()
-	a, b := newTestCluster(t, "n1", "n2", "n3"), newTestCluster(t, "n1", "n2", "n3")
-	for _, c := range []*testCluster{a, b} {
-		c.startAll()
-		c.leader()
-		c.propose(c.nodes["n1"], "x")
-		c.same()
-		c.stop("n3")
+	a, b := clustertest.New(t, "n1", "n2", "n3"), clustertest.New(t, "n1", "n2", "n3")
+	for _, c := range []*clustertest.Cluster{a, b} {
+		c.StartAll()
+		c.Leader()
+		c.Propose(c.Nodes["n1"], "x")
+		c.WaitInSync()
+		c.Stop("n3")
 	}
-	must(t, os.RemoveAll(filepath.Join(a.dir, "n3")))
-	must(t, os.Rename(filepath.Join(b.dir, "n3"), filepath.Join(a.dir, "n3")))
-	a.stop("n1") // n1 repeats that it is ready
-	a.start("n3", "n1")
+	must(t, os.RemoveAll(filepath.Join(a.Dir, "n3")))
+	must(t, os.Rename(filepath.Join(b.Dir, "n3"), filepath.Join(a.Dir, "n3")))
+	a.Stop("n1") // n1 repeats that it is ready
+	a.Start("n3", "n1")
 	eventually(t, "foreign data is reported", func() bool {
-		return errors.Is(a.nodes["n3"].Status().Problem, ErrForeignData) && errors.Is(a.nodes["n1"].Status().Problem, ErrForeignData)
+		return errors.Is(a.Nodes["n3"].Status().Problem, cluster.ErrForeignData) && errors.Is(a.Nodes["n1"].Status().Problem, cluster.ErrForeignData)
 	})
-	a.propose(a.nodes["n1"], "y") // two of three peers continue
-	if a.nodes["n3"].Applied() > 0 && a.sms["n3"].has("y") {
+	a.Propose(a.Nodes["n1"], "y") // two of three peers continue
+	if a.Nodes["n3"].Applied() > 0 && a.Journals["n3"].Has("y") {
 		t.Error("a foreign peer got our entry")
 	}
 }
@@ -166,12 +168,12 @@ func TestDataOfAnotherClusterIsRejected(t *testing.T) {
 // The problem would stay after the caller has gone, and hide later ones.
 func TestForeignCallerDoesNotAffectRunningPeer(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2")
-	c.startAll()
-	called := c.nodes["n2"]
-	c.leader()
+	c := clustertest.New(t, "n1", "n2")
+	c.StartAll()
+	called := c.Nodes["n2"]
+	c.Leader()
 	eventually(t, "n2 refuses to form another cluster", func() bool {
-		conn, err := c.nodes["n1"].mux.BulkConn(t.Context(), "n2")
+		conn, err := c.Nodes["n1"].Membership().Mux().BulkConn(t.Context(), "n2")
 		if err != nil {
 			return false
 		}
@@ -179,27 +181,27 @@ func TestForeignCallerDoesNotAffectRunningPeer(t *testing.T) {
 			&peerpb.FormRequest{Step: peerpb.FormRequest_STEP_READY, ClusterId: make([]byte, 16), Incarnation: 1})
 		return answer.GetVerdict() == peerpb.FormResponse_VERDICT_FOREIGN
 	})
-	if problem := called.Status().Problem; errors.Is(problem, ErrForeignData) {
+	if problem := called.Status().Problem; errors.Is(problem, cluster.ErrForeignData) {
 		t.Error(problem)
 	}
 }
 
 func TestStartRefusesBadDirectories(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1")
-	c.startAll()
-	c.propose(c.leader(), "x")
-	if err := c.tryStartOther("n1"); !errors.Is(err, ErrDirInUse) {
+	c := clustertest.New(t, "n1")
+	c.StartAll()
+	c.Propose(c.Leader(), "x")
+	if err := tryStartSecondProcess(c, "n1"); !errors.Is(err, cluster.ErrDirInUse) {
 		t.Errorf("second process: %v", err)
 	}
-	c.stopAll()
-	dir := filepath.Join(c.dir, "n1")
+	c.StopAll()
+	dir := filepath.Join(c.Dir, "n1")
 	marker, err := membership.ReadMarker(dir)
 	must(t, err)
 
 	other := &peerpb.Marker{Phase: marker.Phase, ClusterId: marker.ClusterId, Incarnation: 1, Self: "n2", Peers: marker.Peers}
 	must(t, membership.WriteMarker(dir, other))
-	if err := c.tryStart("n1"); !errors.Is(err, ErrForeignData) {
+	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrForeignData) {
 		t.Errorf("another peer's data: %v", err)
 	}
 
@@ -209,63 +211,43 @@ func TestStartRefusesBadDirectories(t *testing.T) {
 	b[11]++
 	b[11]++
 	must(t, durable.Replace(filepath.Join(dir, membership.MarkerFile), b))
-	if err := c.tryStart("n1"); !errors.Is(err, ErrNewerFormat) {
+	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrNewerFormat) {
 		t.Errorf("newer marker: %v", err)
 	}
 
 	b[11], b[20] = 1, b[20]^1
 	must(t, durable.Replace(filepath.Join(dir, membership.MarkerFile), b))
-	if err := c.tryStart("n1"); !errors.Is(err, ErrCorruptMarker) {
+	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrCorruptMarker) {
 		t.Errorf("damaged marker: %v", err)
 	}
 
 	must(t, os.Remove(filepath.Join(dir, membership.MarkerFile)))
-	if err := c.tryStart("n1"); !errors.Is(err, ErrForeignData) {
+	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrForeignData) {
 		t.Errorf("Raft data without a marker: %v", err)
 	}
 
 	must(t, membership.WriteMarker(dir, marker))
 	must(t, os.Rename(filepath.Join(dir, storage.LogFile), filepath.Join(dir, "kept")))
-	if err := c.tryStart("n1"); !errors.Is(err, ErrRaftDataLost) {
+	if err := c.TryStart("n1"); !errors.Is(err, cluster.ErrRaftDataLost) {
 		t.Errorf("marker without Raft data: %v", err)
 	}
 
 	must(t, os.Rename(filepath.Join(dir, "kept"), filepath.Join(dir, storage.LogFile)))
-	c.start("n1")
-	if _, err := c.nodes["n1"].WaitRead(context.Background()); err != nil || !c.sms["n1"].has("x") {
+	c.Start("n1")
+	if _, err := c.Nodes["n1"].WaitRead(context.Background()); err != nil || !c.Journals["n1"].Has("x") {
 		t.Errorf("after all that: %v", err)
 	}
 }
 
-func (c *testCluster) tryStartOther(id string) error {
-	c.t.Helper()
-	sm := c.sms[id]
-	c.lns[id] = listen(c.t, "127.0.0.1:0")
-	cfg := c.config(id)
-	c.sms[id] = sm
-	n, err := Start(context.Background(), cfg)
+func tryStartSecondProcess(c *clustertest.Cluster, id string) error {
+	c.T.Helper()
+	sm := c.Journals[id]
+	c.Listeners[id] = clustertest.Listen(c.T, "127.0.0.1:0")
+	cfg := c.Config(id)
+	c.Journals[id] = sm
+	n, err := cluster.Start(context.Background(), cfg)
 	if err == nil {
 		_ = n.Shutdown(context.Background())
 	}
 	return err
-}
-
-func TestConfigIsChecked(t *testing.T) {
-	t.Parallel()
-	c := newTestCluster(t, "n1", "n2")
-	for name, spoil := range map[string]func(*Config){
-		"not in its list":  func(c *Config) { c.ID = "n9" },
-		"an id twice":      func(c *Config) { c.Peers = append(c.Peers, c.Peers[0]) },
-		"an address twice": func(c *Config) { c.Peers = append(c.Peers, Peer{ID: "n3", Address: c.Peers[0].Address}) },
-		"an id with slash": func(c *Config) { c.Peers = append(c.Peers, Peer{ID: "a/b", Address: "x:1"}) },
-		"no directory":     func(c *Config) { c.Dir = "" },
-	} {
-		cfg := c.config("n1")
-		cfg.Peers = append([]Peer(nil), cfg.Peers...)
-		spoil(&cfg)
-		if n, err := Start(context.Background(), cfg); err == nil {
-			t.Errorf("%s: accepted", name)
-			_ = n.Shutdown(context.Background())
-		}
-	}
 }

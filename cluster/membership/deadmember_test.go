@@ -1,45 +1,48 @@
-package cluster
+package membership_test
 
 import (
 	"context"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 )
 
 // Two of five members die and are removed, one after the other. A third dead member stays, because
 // at least three voters must stay.
 func TestSlowDeadMembersAreRemoved(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3", "n4", "n5")
+	c := clustertest.New(t, "n1", "n2", "n3", "n4", "n5")
 	var mu sync.Mutex
 	var buried []string
-	c.tune = func(id string, cfg *Config) {
+	c.Configure = func(id string, cfg *cluster.Config) {
 		cfg.DeadAfter, cfg.MinVoters = 500*time.Millisecond, 3
 		cfg.RemoveDead = func(ctx context.Context, dead string, _ time.Duration) error {
 			mu.Lock()
 			buried = append(buried, dead)
 			mu.Unlock()
-			return c.started(id).Remove(ctx, dead)
+			return c.StartedNode(id).Remove(ctx, dead)
 		}
 	}
-	c.startAll()
-	l := c.leaderIs("n1")
-	c.propose(l, "a")
-	c.same()
-	c.stop("n4")
-	c.stop("n5")
-	eventually(t, "both are removed", func() bool { return len(c.leader().Status().Members) == 3 })
+	c.StartAll()
+	l := makeLeader(c, "n1")
+	c.Propose(l, "a")
+	c.WaitInSync()
+	c.Stop("n4")
+	c.Stop("n5")
+	eventually(t, "both are removed", func() bool { return len(c.Leader().Status().Members) == 3 })
 	mu.Lock()
 	if len(buried) < 2 {
 		t.Errorf("removed: %v", buried)
 	}
 	count := len(buried)
 	mu.Unlock()
-	c.stop("n3")
-	l = c.leader()
+	c.Stop("n3")
+	l = c.Leader()
 	for deadline := time.Now().Add(1500 * time.Millisecond); time.Now().Before(deadline); {
-		c.propose(l, "b") // the remaining members continue
+		c.Propose(l, "b") // the remaining members continue
 		if len(l.Status().Members) != 3 {
 			t.Fatal("below the least number of voters")
 		}

@@ -1,4 +1,4 @@
-package cluster
+package membership_test
 
 import (
 	"context"
@@ -14,6 +14,8 @@ import (
 	"github.com/hashicorp/raft"
 	"google.golang.org/grpc"
 
+	"github.com/spike-ha/spike-ha/cluster"
+	"github.com/spike-ha/spike-ha/cluster/internal/clustertest"
 	"github.com/spike-ha/spike-ha/cluster/internal/mux"
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
@@ -23,7 +25,7 @@ import (
 // to every peer that its own log is the newest, and that only itself and "accomplice" are members.
 type attacker struct {
 	peerpb.UnimplementedPeerServer
-	c         *testCluster
+	c         *clustertest.Cluster
 	id        string
 	cluster   [16]byte
 	transport *raft.NetworkTransport
@@ -32,7 +34,7 @@ type attacker struct {
 func (a *attacker) Identity() ([16]byte, uint64, bool) { return a.cluster, 1, true }
 func (a *attacker) IsRaftRunning() bool                { return true }
 func (a *attacker) IsMember(string) bool               { return true }
-func (a *attacker) Addresses(id string) []string       { return []string{a.c.address(id)} }
+func (a *attacker) Addresses(id string) []string       { return []string{a.c.Address(id)} }
 func (a *attacker) RecordAddress(string, string)       {}
 
 func (a *attacker) Members(context.Context, *peerpb.MembersRequest) (*peerpb.MembersResponse, error) {
@@ -41,13 +43,13 @@ func (a *attacker) Members(context.Context, *peerpb.MembersRequest) (*peerpb.Mem
 	}, nil
 }
 
-// attacker starts an attacker with the given id. It listens at address.
-func (c *testCluster) attacker(id, address string) *attacker {
-	c.t.Helper()
+// newAttacker starts an attacker with the given id. It listens at address.
+func newAttacker(c *clustertest.Cluster, id, address string) *attacker {
+	c.T.Helper()
 	a := &attacker{c: c, id: id}
-	a.cluster, _, _ = c.leader().Identity()
+	a.cluster, _, _ = c.Leader().Identity()
 	p := mux.New(context.Background(), mux.Config{
-		ID: id, Listener: listen(c.t, address), Security: c.ca.Identity(c.t, id), Logger: slog.New(slog.DiscardHandler),
+		ID: id, Listener: clustertest.Listen(c.T, address), Security: c.CA.Identity(c.T, id), Logger: slog.New(slog.DiscardHandler),
 		DialTCP: new(net.Dialer).DialContext, DialTimeout: time.Minute, MaxConnAge: time.Hour, TCPUserTimeout: time.Minute,
 	}, a)
 	p.Serve(a, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -56,7 +58,7 @@ func (c *testCluster) attacker(id, address string) *attacker {
 		return readindex.Response{Rejection: readindex.NotReady}
 	})
 	a.transport = raft.NewNetworkTransport(p.RaftStream(), 1, time.Minute, io.Discard)
-	c.t.Cleanup(func() {
+	c.T.Cleanup(func() {
 		_ = a.transport.Close()
 		p.Close()
 	})
@@ -70,38 +72,38 @@ func (a *attacker) isHeard(id string) bool {
 }
 
 // addLearner adds a learner that never starts.
-func (c *testCluster) addLearner(id string) {
-	c.t.Helper()
-	eventually(c.t, id+" is added", func() bool { return c.leader().AddLearner(context.Background(), id, "127.0.0.1:1") == nil })
+func addLearner(c *clustertest.Cluster, id string) {
+	c.T.Helper()
+	eventually(c.T, id+" is added", func() bool { return c.Leader().AddLearner(context.Background(), id, "127.0.0.1:1") == nil })
 }
 
-// awaitMembers waits until each running peer has these members in its log.
-func (c *testCluster) awaitMembers(ids ...string) {
-	c.t.Helper()
-	for id, n := range c.nodes {
-		eventually(c.t, id+" has the members", func() bool {
-			return slices.EqualFunc(n.Status().Members, ids, func(m Member, id string) bool { return m.ID == id })
+// waitForMembers waits until each running peer has these members in its log.
+func waitForMembers(c *clustertest.Cluster, ids ...string) {
+	c.T.Helper()
+	for id, n := range c.Nodes {
+		eventually(c.T, id+" has the members", func() bool {
+			return slices.EqualFunc(n.Status().Members, ids, func(m cluster.Member, id string) bool { return m.ID == id })
 		})
 	}
 }
 
-// remove removes a member, also while leaders change.
-func (c *testCluster) remove(id string) {
-	c.t.Helper()
-	eventually(c.t, id+" is removed", func() bool {
-		err := c.leader().Remove(context.Background(), id)
-		return err == nil || errors.Is(err, ErrUnknownPeer)
+// removeMember removes a member, also while leaders change.
+func removeMember(c *clustertest.Cluster, id string) {
+	c.T.Helper()
+	eventually(c.T, id+" is removed", func() bool {
+		err := c.Leader().Remove(context.Background(), id)
+		return err == nil || errors.Is(err, cluster.ErrUnknownPeer)
 	})
 }
 
 func TestPeerWithoutLeaderRejectsNonMembers(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	stranger := c.attacker("evil", "127.0.0.1:0")
-	c.stop("n1")
-	c.stop("n2")
-	eventually(t, "n3 has no leader", func() bool { return c.nodes["n3"].Status().Leader == "" })
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	stranger := newAttacker(c, "evil", "127.0.0.1:0")
+	c.Stop("n1")
+	c.Stop("n2")
+	eventually(t, "n3 has no leader", func() bool { return c.Nodes["n3"].Status().Leader == "" })
 	if stranger.isHeard("n3") {
 		t.Error("a peer without a leader answers a stranger's Raft messages")
 	}
@@ -109,17 +111,17 @@ func TestPeerWithoutLeaderRejectsNonMembers(t *testing.T) {
 
 func TestRemovalEndsOpenConnections(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.startAll()
-	c.addLearner("former")
-	c.awaitMembers("n1", "n2", "n3", "former")
-	former := c.attacker("former", "127.0.0.1:0")
-	for id := range c.nodes {
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.StartAll()
+	addLearner(c, "former")
+	waitForMembers(c, "n1", "n2", "n3", "former")
+	former := newAttacker(c, "former", "127.0.0.1:0")
+	for id := range c.Nodes {
 		eventually(t, id+" answers a member", func() bool { return former.isHeard(id) })
 	}
-	c.remove("former")
-	c.awaitMembers("n1", "n2", "n3")
-	for id := range c.nodes {
+	removeMember(c, "former")
+	waitForMembers(c, "n1", "n2", "n3")
+	for id := range c.Nodes {
 		if former.isHeard(id) {
 			t.Errorf("%s answers a removed peer over a connection from before", id)
 		}
@@ -130,22 +132,22 @@ func TestRemovalEndsOpenConnections(t *testing.T) {
 // it from the first moment, lies about the members, and vouches for an accomplice.
 func TestPeerThatMissedARemovalRefusesTheRemovedPeer(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3", "n4")
-	c.startAll()
-	c.propose(c.leader(), "a")
-	c.same()
-	c.stop("n3")
-	c.remove("n4")
-	c.stop("n4")
-	c.awaitMembers("n1", "n2", "n3")
-	attackers := []*attacker{c.attacker("n4", c.address("n4")), c.attacker("accomplice", "127.0.0.1:0")}
-	c.net.mu.Lock() // n3 can call the members, but must not learn of the removal through the log
-	c.net.blocked[[2]string{"n1", "n3"}], c.net.blocked[[2]string{"n2", "n3"}] = true, true
-	c.net.mu.Unlock()
-	c.tune = func(_ string, cfg *Config) { cfg.Timing.Election = time.Hour } // the time that answers may take
-	c.start("n3")
+	c := clustertest.New(t, "n1", "n2", "n3", "n4")
+	c.StartAll()
+	c.Propose(c.Leader(), "a")
+	c.WaitInSync()
+	c.Stop("n3")
+	removeMember(c, "n4")
+	c.Stop("n4")
+	waitForMembers(c, "n1", "n2", "n3")
+	attackers := []*attacker{newAttacker(c, "n4", c.Address("n4")), newAttacker(c, "accomplice", "127.0.0.1:0")}
+	// n3 can call the members, but must not learn of the removal through the log
+	c.Net.Block("n1", "n3")
+	c.Net.Block("n2", "n3")
+	c.Configure = func(_ string, cfg *cluster.Config) { cfg.Timing.Election = time.Hour } // the time that answers may take
+	c.Start("n3")
 	for done := false; !done; {
-		done = c.nodes["n3"].members.IsVerified()
+		done = c.Nodes["n3"].Membership().IsVerified()
 		for _, a := range attackers {
 			if a.isHeard("n3") {
 				t.Fatalf("the peer answers %s", a.id)
@@ -158,44 +160,44 @@ func TestPeerThatMissedARemovalRefusesTheRemovedPeer(t *testing.T) {
 // the two are a majority.
 func TestPeerThatMissedAnAdditionFollowsTheNewLeader(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1", "n2", "n3")
-	c.tune = steady
-	c.startAll()
-	c.propose(c.leader(), "a")
-	c.same()
-	c.stop("n3")
-	must(t, c.leader().AddLearner(short(t), "m1", c.joiner("m1")))
-	c.start("m1")
-	c.promoted(c.nodes["n1"], "m1")
-	c.leaderIs("m1")
-	c.remove("n1")
-	c.stop("n1")
-	c.propose(c.leaderIs("m1"), "b")
-	c.start("n3")
-	if got := c.same(); len(got) != 2 {
+	c := clustertest.New(t, "n1", "n2", "n3")
+	c.Configure = clustertest.SteadyTiming
+	c.StartAll()
+	c.Propose(c.Leader(), "a")
+	c.WaitInSync()
+	c.Stop("n3")
+	must(t, c.Leader().AddLearner(clustertest.Context(t), "m1", c.NewAddress("m1")))
+	c.Start("m1")
+	promote(c, c.Nodes["n1"], "m1")
+	makeLeader(c, "m1")
+	removeMember(c, "n1")
+	c.Stop("n1")
+	c.Propose(makeLeader(c, "m1"), "b")
+	c.Start("n3")
+	if got := c.WaitInSync(); len(got) != 2 {
 		t.Errorf("the peers have %q", got)
 	}
 }
 
 func TestEachCommittedChangeOfMembersIsReportedOnce(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, "n1")
+	c := clustertest.New(t, "n1")
 	var mu sync.Mutex // guards sizes
 	var sizes []int
-	c.tune = func(_ string, cfg *Config) {
-		cfg.OnMembersChanged = func(_ uint64, members []Member) {
+	c.Configure = func(_ string, cfg *cluster.Config) {
+		cfg.OnMembersChanged = func(_ uint64, members []cluster.Member) {
 			mu.Lock()
 			defer mu.Unlock()
 			sizes = append(sizes, len(members))
 		}
 	}
-	c.startAll()
-	c.addLearner("n2")
-	c.remove("n2")
-	c.stop("n1")
-	c.start("n1")
-	c.propose(c.leader(), "after the log was applied again")
-	c.stop("n1")
+	c.StartAll()
+	addLearner(c, "n2")
+	removeMember(c, "n2")
+	c.Stop("n1")
+	c.Start("n1")
+	c.Propose(c.Leader(), "after the log was applied again")
+	c.Stop("n1")
 	if !slices.Equal(sizes, []int{2, 1}) {
 		t.Errorf("the reported changes have %v members", sizes)
 	}
