@@ -251,7 +251,7 @@ func TestReadIndexOfASlowLeader(t *testing.T) {
 		s.wantIndex(s.read(), 0)
 		answerAfter(time.Hour)
 		read = s.read()
-		pass(timeout * 5 / 4) // the second question is in flight
+		pass(timeout * 5 / 4) // the second query is in flight
 		s.follow("n3")
 		pass(timeout)
 		if len(read) == 0 {

@@ -35,29 +35,31 @@
 // Each package below this one has one task, and does not import this one:
 //
 //	membership            the members: form, join, promote, remove, recover, seed
-//	internal/port         the one TCP port: TLS, Raft's connections, calls between peers
-//	internal/ask          the short questions between peers that each read depends on
+//	internal/mux          the one TCP port: TLS, Raft's connections, calls between peers
+//	internal/readindex    the short queries between peers that each read depends on
 //	internal/transport    Raft's messages: heartbeats, entries, snapshots from a leader
-//	internal/machine      feeds committed entries to the state machine
+//	internal/raftfsm      feeds committed entries to the state machine
 //	internal/storage      log, term, vote and snapshots on disk, each with a checksum
 //	internal/alarm        conditions that need an operator
 //	internal/raftlogger   writes the library's log messages to this program's log
 //
+// The tests of this package and of membership run whole clusters through internal/clustertest.
+//
 // This package runs Raft on top of them:
 //
-//	node.go       joins the parts
-//	lifecycle.go       stops the parts in order
-//	propose.go    takes proposals; queue.go gathers them into entries
-//	read.go       runs read-index rounds
-//	leadernotifier.go        tells which peer leads
+//	node.go               joins the parts
+//	lifecycle.go          stops the parts in order
+//	propose.go            takes proposals; queue.go gathers them into entries
+//	read.go               runs read-index rounds
+//	leadernotifier.go     tells which peer leads
 //	membershipadapter.go  the log as package membership uses it
-//	query.go  asks other peers for their term and for read indexes, and answers them
-//	service.go    answers the other calls of peers
-//	lag.go     finds followers that cannot keep up
-//	compact.go    takes snapshots
-//	committed.go  records how far the log is committed
-//	watchdog.go   stops a peer whose Raft hangs
-//	election.go   gives elections more time on slow disks
+//	query.go              asks other peers for their term and for read indexes, and answers them
+//	service.go            answers the other calls of peers
+//	lag.go                finds followers that cannot keep up
+//	compact.go            takes snapshots
+//	committed.go          records how far the log is committed
+//	watchdog.go           stops a peer whose Raft hangs
+//	election.go           gives elections more time on slow disks
 //
 // # Indexes
 //

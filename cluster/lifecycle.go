@@ -38,7 +38,7 @@ func newLifecycle(log *slog.Logger) *lifecycle {
 }
 
 // tryAddGoroutine reports whether a new goroutine may start, and counts it in wg. The goroutine must call
-// wg.Done when it ends. begin returns false once the peer stops.
+// wg.Done when it ends. tryAddGoroutine returns false once the peer stops.
 func (l *lifecycle) tryAddGoroutine() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

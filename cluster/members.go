@@ -15,7 +15,7 @@ type (
 	// Member is a server in the latest configuration. Before the cluster forms, it is a configured
 	// peer.
 	Member = membership.Member
-	// RestoreSource is a place outside the cluster that has a state for a new cluster.
+	// RestoreSource is a source outside the cluster that has a state for a new cluster.
 	RestoreSource = membership.RestoreSource
 	// ColdStartAttempt is one attempt of a set of peers to begin an incarnation.
 	ColdStartAttempt = membership.ColdStartAttempt

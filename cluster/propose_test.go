@@ -40,7 +40,7 @@ func TestForwardedProposalsAreChecked(t *testing.T) {
 		"too many":   {nil, many, peerpb.Outcome_OUTCOME_TOO_LARGE},
 		"good":       {nil, [][]byte{[]byte("good")}, peerpb.Outcome_OUTCOME_APPLIED},
 	} {
-		// The same peer must lead during the whole question. On a busy machine, leaders change.
+		// The same peer must lead during the whole query. On a busy machine, leaders change.
 		eventually(t, name, func() bool {
 			l, f := c.Leader(), c.Follower()
 			term := l.Status().Term

@@ -7,7 +7,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/readindex"
 )
 
-// queryPeer asks the peer id a short question. ctx must have a deadline.
+// queryPeer sends the peer id a short query. ctx must have a deadline.
 func (n *Node) queryPeer(ctx context.Context, id string, kind readindex.QueryKind) (readindex.Response, error) {
 	cluster, incarnation, ok := n.members.Identity()
 	if !ok {
@@ -16,7 +16,7 @@ func (n *Node) queryPeer(ctx context.Context, id string, kind readindex.QueryKin
 	return n.mux.Query(ctx, id, readindex.Query{Kind: kind, Cluster: cluster, Incarnation: incarnation, Applied: n.Applied()})
 }
 
-// handleQuery answers a short question of another peer.
+// handleQuery answers a short query of another peer.
 func (n *Node) handleQuery(from string, q readindex.Query) readindex.Response {
 	cluster, incarnation, ok := n.members.Identity()
 	r := n.raft.Load()

@@ -29,7 +29,7 @@ type proposalQueue struct {
 	stats              proposalStats
 
 	mu     sync.Mutex  // guards the fields below
-	items  []*proposal // queued items, and some withdrawn ones: see gone
+	items  []*proposal // queued items, and some withdrawn ones: see releaseWithdrawn
 	queued int         // number of queued items
 	bytes  int         // total size of their commands
 	closed bool
@@ -84,7 +84,7 @@ func (q *proposalQueue) await(ctx context.Context, it *proposal) proposalResult 
 		return out
 	case <-ctx.Done():
 	}
-	for { // again may move the item from taken back to queued, so both attempts can fail at first
+	for { // requeue may move the item from taken back to queued, so both attempts can fail at first
 		if it.state.CompareAndSwap(proposalQueued, proposalWithdrawn) {
 			q.releaseWithdrawn(it)
 			why := ErrNotReady
@@ -104,7 +104,7 @@ func (q *proposalQueue) await(ctx context.Context, it *proposal) proposalResult 
 	}
 }
 
-// releaseWithdrawn frees the place of a withdrawn item in the queue. From time to time it also frees the
+// releaseWithdrawn frees the slot of a withdrawn proposal in the queue. From time to time it also frees the
 // memory.
 func (q *proposalQueue) releaseWithdrawn(it *proposal) {
 	q.mu.Lock()
@@ -399,7 +399,7 @@ func (q *proposalQueue) failQueued() {
 	for _, it := range q.items {
 		if it.state.CompareAndSwap(proposalQueued, proposalTaken) {
 			it.respond(proposalResult{err: ErrStopped})
-		} // otherwise the item was withdrawn, and gone only corrects the counters
+		} // otherwise the item was withdrawn, and releaseWithdrawn only corrects the counters
 	}
 	q.items, q.queued, q.bytes = nil, 0, 0
 }

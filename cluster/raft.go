@@ -26,7 +26,7 @@ func (n *Node) raftConfig() *raft.Config {
 	c.ShutdownOnRemove = false
 	c.NoSnapshotRestoreOnStart = false
 	c.NoLegacyTelemetry = true
-	c.SnapshotInterval = time.Hour // compact triggers snapshots by bytes instead
+	c.SnapshotInterval = time.Hour // runLogCompaction triggers snapshots by bytes instead
 	c.SnapshotThreshold = math.MaxUint64 >> 1
 	c.TrailingLogs = 1024
 	c.Logger = raftlogger.New(n.log)
@@ -78,7 +78,7 @@ func (n *Node) runLeadershipObserver() {
 //
 // The library would keep such entries, refuse all entries after the snapshot, and receive the
 // snapshot again forever (hashicorp/raft#697). A start drops them, so the peer stops. When the log
-// ended before the snapshot, diverges drops them at once: see dropDiverging.
+// ended before the snapshot, checkLogAfterSnapshot drops them at once: see dropDiverging.
 func (n *Node) checkLogAfterSnapshot(index, term uint64) {
 	var l raft.Log
 	err := n.data.Log.GetLog(index, &l)

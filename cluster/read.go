@@ -75,7 +75,7 @@ func (n *Node) waitApplied(ctx context.Context, index uint64) error {
 // entries of the log do not count.
 func (n *Node) Applied() uint64 { return n.fsm.Applied() }
 
-// readIndexer shares read-index rounds among callers. In ask, this peer asks the leader. In round, the
+// readIndexer shares read-index rounds among callers. In leaderQueries, this peer asks the leader. In quorumChecks, the
 // leader asks the voters.
 type readIndexer struct {
 	n             *Node
@@ -83,12 +83,12 @@ type readIndexer struct {
 	quorumChecks  *readIndexBatcher
 
 	committedTerm   atomic.Uint64 // latest term in which this peer, as leader, has committed an entry
-	isLeaderDistant atomic.Bool   // the last question was slow, although the leader was alive
+	isLeaderDistant atomic.Bool   // the last query was slow, although the leader was alive
 
 	slowVoters slowVoterSet // voters
 
 	latency  prometheus.Histogram // time until the leader answered
-	failures atomic.Uint64        // questions to the leader that failed
+	failures atomic.Uint64        // queries to the leader that failed
 
 	mu                sync.Mutex // guards the rest
 	lastCommandCache  struct{ commit, lastCommandIndex uint64 }
@@ -123,8 +123,8 @@ func (r *readIndexer) hasLeaderContactSince(since time.Time) bool {
 	return ra != nil && ra.LastContact().After(since)
 }
 
-// queryTimeout returns the time for one question to the leader. It is short, so that a frozen leader
-// does not hold up reads. A distant leader gets three round trips: the question's own, the round in
+// queryTimeout returns the time for one query to the leader. It is short, so that a frozen leader
+// does not hold up reads. A distant leader gets three round trips: the query's own, the round in
 // flight, and the next one.
 func (r *readIndexer) queryTimeout() time.Duration {
 	if r.isLeaderDistant.Load() {
@@ -202,7 +202,7 @@ func (r *readIndexer) confirmLeadership(ctx context.Context) (uint64, error) {
 // All entries after the leader's first entry of its term are of that term too. So the log is read
 // once in a term.
 func (r *readIndexer) commitIndexInTerm(term uint64, commitIndex func() uint64) (uint64, error) {
-	// Load ready before the commit index, because rounds overlap. Another round's check does not
+	// Load committedTerm before the commit index, because rounds overlap. Another round's check does not
 	// cover a commit index that was taken before that check.
 	isReady := r.committedTerm.Load() == term
 	commit := commitIndex()
@@ -288,8 +288,8 @@ func (r *readIndexer) pollVoters(ctx context.Context, ra *raft.Raft, term uint64
 // therefore committed.
 //
 // It searches downwards from commit to the applied index. When an entry in between is missing, a
-// snapshot covers it, and the state machine has applied it. Then command returns the new applied
-// index. Applied counts only commands on every peer, even after a restore (see machine). So the
+// snapshot covers it, and the state machine has applied it. Then lastCommandIndex returns the new applied
+// index. Applied counts only commands on every peer, even after a restore (see raftfsm). So the
 // asking peer reaches the index from any snapshot.
 func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
 	applied := r.n.fsm.Applied()
@@ -332,7 +332,7 @@ func (r *readIndexer) lastCommandIndex(commit uint64) (uint64, error) {
 }
 
 // broadcastCommitIndex tells the followers that index is committed. The library sends the commit index only with
-// the next entries, or after the commit timeout. So push adds a barrier when no entry is in flight.
+// the next entries, or after the commit timeout. So broadcastCommitIndex adds a barrier when no entry is in flight.
 //
 // Only one barrier is in flight at a time. If it left before index was committed, another follows.
 func (r *readIndexer) broadcastCommitIndex(index uint64) {

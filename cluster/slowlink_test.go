@@ -54,7 +54,7 @@ func TestSlowSnapshotOnANarrowLink(t *testing.T) {
 	c.WaitInSync()
 }
 
-// A follower's questions are answered at once while it sends a large proposal to the leader.
+// A follower's queries are answered at once while it sends a large proposal to the leader.
 func TestReadBesideALargeProposal(t *testing.T) {
 	t.Parallel()
 	c := clustertest.New(t, "n1", "n2", "n3")
@@ -95,7 +95,7 @@ func (c lateConn) Read(b []byte) (int, error) {
 	return c.Conn.Read(b)
 }
 
-// On slow links, a follower's question takes longer than one round of the leader may.
+// On slow links, a follower's query takes longer than one round of the leader may.
 func TestReadFarFromTheLeader(t *testing.T) {
 	t.Parallel()
 	var delay atomic.Int64

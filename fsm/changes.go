@@ -4,7 +4,7 @@ import "github.com/spike-ha/spike-ha/fsm/fsmpb"
 
 // changeSet collects the changes of one entry.
 type changeSet struct {
-	events   []SecretEvent // all acts, in order
+	events   []SecretEvent // all events, in order
 	secrets  changeList[fsmpb.Secret]
 	policies changeList[fsmpb.Policy]
 	capacity int  // number of commands in the entry

@@ -110,7 +110,7 @@ type Delta struct {
 	Quotas   bool          // a quota was set or deleted
 }
 
-// SecretEvent is one change of one secret. Equal entries give equal acts on all peers.
+// SecretEvent is one change of one secret. Equal entries give equal events on all peers.
 type SecretEvent struct {
 	Kind     fsmpb.Operation_Kind
 	Secret   *fsmpb.Secret // state after the change; for a purge, the state before it

@@ -8,7 +8,7 @@ import (
 )
 
 // opPlan is the effect of one operation on one secret. Making a plan changes nothing, so a
-// transaction can make all of its plans before it enacts any.
+// transaction can make all of its plans before it applies any.
 type opPlan struct {
 	kind fsmpb.Operation_Kind
 	// old is nil for a new secret, and n is nil for a purge. Both are nil when nothing changes,
@@ -32,7 +32,7 @@ func (p *opPlan) sizeChange() (more, less uint64) {
 	return more, less
 }
 
-// applyTransaction enacts all of its operations or none. They name different secrets, so it plans each
+// applyTransaction applies all of its operations or none. They name different secrets, so it plans each
 // of them on the same state.
 func (a *applier) applyTransaction(t *fsmpb.Transaction) *fsmpb.Result {
 	a.plans = a.plans[:0]

@@ -15,7 +15,7 @@ var ErrCannotSeed = errors.New("this state cannot be used to start a new cluster
 // PrepareSeed turns a state from an archive into one that a new cluster can begin from, and publishes it
 // with a Reset delta. Secrets and policies stay as they are, and so does their data hash.
 //
-// Renew removes what belongs to the previous cluster: a staged restore, the audit anchors, and the
+// PrepareSeed removes what belongs to the previous cluster: a staged restore, the audit anchors, and the
 // results of write ids. So an id of the previous cluster is refused, not mistaken for a new one.
 //
 // The seal must have the newest keyring that exists, and incarnation is the one that this keyring

@@ -468,12 +468,12 @@ func TestChunksContinueWhatIsStaged(t *testing.T) {
 	other := after(t, put("b", 0, 1, "x"), put("b", 2, 2, "y")).View()
 	a, b := chunks(1, from, 1), chunks(1, other, 1) // one chunk for each version and policy
 	for why, pair := range map[string][2]*fsmpb.Command{
-		"":                                 {a[0], a[1]},
+		"": {a[0], a[1]},
 		"the chunk does not continue the partial secret": {a[0], b[1]},
-		"versions out of order":            {a[0], a[0]},
-		"a secret after a policy":          {a[2], a[0]},
-		"policies out of order":            {a[2], a[2]},
-		"secrets out of order":             {chunks(1, other, 1<<20)[0], b[0]},
+		"versions out of order":                          {a[0], a[0]},
+		"a secret after a policy":                        {a[2], a[0]},
+		"policies out of order":                          {a[2], a[2]},
+		"secrets out of order":                           {chunks(1, other, 1<<20)[0], b[0]},
 	} {
 		pair[0].GetRestoreChunk().Sequence = 1
 		m := restarted(t, after(t, beginRestore(1, from), pair[0]))

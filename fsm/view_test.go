@@ -155,7 +155,7 @@ func TestDeltaListsEachRecordOnce(t *testing.T) {
 	if !got.Seal || got.Reset || got.View != m.View() {
 		t.Fatal(got)
 	}
-	// All acts are there, in order.
+	// All events are there, in order.
 	var acts []string
 	for _, a := range got.Events {
 		acts = append(acts, fmt.Sprint(a.Kind, " ", a.Versions))

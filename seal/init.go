@@ -27,14 +27,14 @@ type SplitOptions struct {
 // Initialize creates the root key and the keyring of a cluster, and unseals this process. It has
 // four steps:
 //
-//	begin   the new share set is in the log as pending
-//	place   every Keeper has its share, and proved it
-//	commit  set and keyring are in the log, together; from here the cluster is initialised
-//	settle  the Keepers know that the share is the current one
+//	begin     the new share set is in the log as pending
+//	place     every Keeper has its share, and proved it
+//	commit    set and keyring are in the log, together; from here the cluster is initialised
+//	activate  the Keepers know that the share is the current one
 //
 // Every Keeper must take part. Each step can be repeated. After a crash at any step, a second call
 // completes the initialisation. Before the commit, the second call begins again with other keys and
-// replaces the pending set. After the commit, it finishes the settling and returns
+// replaces the pending set. After the commit, it finishes the activation and returns
 // ErrAlreadyInitialized.
 //
 // Of two concurrent calls at most one commits, and the other gets ErrSuperseded. Further errors:
@@ -70,7 +70,7 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	}
 	s.activateNewShareSet(ctx, ledger, p)
 	s.log.Info("initialised: the root key is split among the Keepers", "cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
-	// Settling can take long. Keys that are in use came from the Keepers since, and are not older.
+	// Activation can take long. Keys that are in use came from the Keepers since, and are not older.
 	if err := s.installIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
 		return err
 	}
@@ -136,7 +136,7 @@ type shareSetProposal struct {
 	generation  uint64     // generation of the seal that the decision is based on
 }
 
-// newShareSetProposal draws a root key and splits it. The caller destroys the parts; publish takes over the
+// newShareSetProposal draws a root key and splits it. The caller destroys the parts; commitShareSet takes over the
 // root key.
 func newShareSetProposal(id [16]byte, cluster ClusterRef, how SplitOptions) (*shareSetProposal, error) {
 	p := &shareSetProposal{root: newRootKey(), set: ShareSet{ID: id, Shares: how.Shares, Threshold: how.Threshold}, cluster: cluster, keepers: how.Keepers}
@@ -272,7 +272,7 @@ func (s *Seal) activateNewShareSet(ctx context.Context, ledger Ledger, p *shareS
 
 // ActivateShares tells the Keepers that the committed set of st is the current one. It needs no key. st must be
 // the newest state, and have a committed set. A failure is only logged: a Keeper returns a pending share
-// too, and Refill settles again.
+// too, and Refill activates again.
 func (s *Seal) ActivateShares(ctx context.Context, st State, keepers []Keeper) {
 	s.forEachKeeper(ctx, keepers, func(ctx context.Context, _ int, k Keeper) {
 		if err := k.Activate(ctx, st.Cluster, st.Committed.ID, st.Index); err != nil {

@@ -116,7 +116,7 @@ func (s *Seal) acquireForShareSet(st State) (*keySet, error) {
 }
 
 // computeShares computes all shares of the committed set. The root key of that set must be in use. Errors:
-// as verifying.
+// as acquireForShareSet.
 func (s *Seal) computeShares(st State) ([]*locked.Buffer, error) {
 	k, err := s.acquireForShareSet(st)
 	if err != nil {

@@ -200,7 +200,7 @@ func (k together) Place(ctx context.Context, s seal.ShareRef, share []byte) erro
 }
 
 // Refill gives shares to all Keepers that need them at the same time. It gives none to a good
-// Keeper, and settles all good ones.
+// Keeper, and activates all good ones.
 func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 5, 3)

@@ -44,9 +44,9 @@ func (s *Seal) Inspect(ctx context.Context, st State, keepers []Keeper) ([]Keepe
 // set, or does not know this peer. It does not touch a good Keeper, nor one that serves another
 // cluster or a higher incarnation.
 //
-// A placed share is pending at the Keeper until it is settled, and then the Keeper drops its
-// previous set. Refill settles every good Keeper with st. If a rekey has overtaken st, the Keepers
-// that the rekey settled refuse.
+// A placed share is pending at the Keeper until it is activated, and then the Keeper drops its
+// previous set. Refill activates every good Keeper with st. If a rekey has overtaken st, the Keepers
+// that the rekey activated refuse.
 //
 // Refill may be repeated, and may run on two peers at once. st must be the newest state, read after
 // a read-index round. Errors: ErrNotInitialized, ErrInvalidShareSet, ErrSealed, ErrStaleState, ErrRootKeyMismatch. A

@@ -88,7 +88,7 @@ func (s *Seal) Rekey(ctx context.Context, ledger Ledger, r RekeyOptions) error {
 	}
 	s.activateNewShareSet(ctx, ledger, p)
 	s.log.Info("rekeyed: a new root key is split among the Keepers", "cluster", cluster.String(), "shares", r.Shares, "threshold", r.Threshold)
-	// Settling can take long. Keys of any other set came from the Keepers since, and are not older.
+	// Activation can take long. Keys of any other set came from the Keepers since, and are not older.
 	if err := s.installIf(k, ticket, func(inUse *keySet) bool { return inUse.set.ID == p.supersedes }); errors.Is(err, ErrSealed) {
 		s.log.Info("this peer was sealed during the rekey; the next unseal fetches the new root key from the Keepers", "error", err)
 	}

@@ -25,7 +25,7 @@ var RotatablePurposes = []Purpose{PurposeArchive, PurposeAuditPath, PurposeCiphe
 
 // Rotate gives each of the purposes a new key, in one entry of the ledger. From then on the new key
 // encrypts, and the previous keys only decrypt. Each process starts to use the new keyring in
-// Follow. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialized, ErrShareSetPending, ErrSuperseded
+// ReloadKeyring. Errors: ErrSealed, ErrOperatorSealed, ErrNotInitialized, ErrShareSetPending, ErrSuperseded
 // (other changes overtook every attempt), ErrStaleState, ErrNoKeyForPurpose, ErrTooLarge. Any other error
 // leaves the outcome unknown.
 func (s *Seal) Rotate(ctx context.Context, ledger Ledger, purposes []Purpose) error {

@@ -163,7 +163,7 @@ type Keeper interface {
 	// Errors: ErrNoShare, ErrOtherShareSet, ErrOtherCluster, ErrStaleRequest, ErrNotMember.
 	Fetch(ctx context.Context, slot ShareRef) ([]byte, error)
 	// Activate makes the set current and drops the previous current one. It may be repeated. asOf is
-	// the Index of a state in which the set is committed. A Keeper that was settled with a newer
+	// the Index of a state in which the set is committed. A Keeper that was activated with a newer
 	// state refuses with ErrStaleRequest. Errors: as Fetch.
 	Activate(ctx context.Context, cluster ClusterRef, set [16]byte, asOf uint64) error
 	// Prove answers a challenge with the share of exactly this slot, current or pending, without

@@ -14,7 +14,7 @@ import (
 // costs only its own share, and the reports name it.
 //
 // If the keys in use are already of the state's share set, Unseal asks no Keeper and returns no
-// reports. Follow handles changes of the keyring. Errors: ErrNotInitialized, ErrOperatorSealed,
+// reports. ReloadKeyring handles changes of the keyring. Errors: ErrNotInitialized, ErrOperatorSealed,
 // *NotEnoughSharesError, ErrRootKeyMismatch, ErrKeyringDecrypt, ErrSealed if Lock was called in the meantime, and
 // ErrStaleState if this process got the root key of another set in the meantime.
 func (s *Seal) Unseal(ctx context.Context, st State, keepers []Keeper) ([]KeeperReport, error) {
@@ -95,7 +95,7 @@ func (s *Seal) ReloadKeyring(st State) error {
 	return s.install(fresh, ticket)
 }
 
-// hasKeysFor reports whether the keys in use are of the state's share set. Follow keeps their keyring
+// hasKeysFor reports whether the keys in use are of the state's share set. ReloadKeyring keeps their keyring
 // up to date.
 func (s *Seal) hasKeysFor(st State) bool {
 	k, err := s.acquire()

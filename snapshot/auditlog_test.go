@@ -107,7 +107,7 @@ func TestAuditObjects(t *testing.T) {
 	}
 }
 
-// If a store reports a failure, it may or may not have stored the object. In both cases a retry
+// If a backend reports a failure, it may or may not have stored the object. In both cases a retry
 // results in exactly one object.
 func TestAuditObjectThatFailed(t *testing.T) {
 	t.Parallel()

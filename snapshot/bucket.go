@@ -16,9 +16,9 @@ var (
 	ErrExists = errors.New("snapshot: an object with this name already exists")
 	// ErrNotFound means that there is no object with that name.
 	ErrNotFound = errors.New("snapshot: object not found")
-	// ErrRetained means that a retention rule or a lock of the store protects the object.
+	// ErrRetained means that a retention rule or a lock of the backend protects the object.
 	ErrRetained = errors.New("snapshot: the object is protected by the backend's retention policy")
-	// ErrUnavailable means that the store did not answer, or cannot serve the request now. It may
+	// ErrUnavailable means that the backend did not answer, or cannot serve the request now. It may
 	// have carried out the request.
 	ErrUnavailable = errors.New("snapshot: the storage backend is unavailable")
 	// ErrForbidden means that the credentials do not allow the request.
@@ -44,7 +44,7 @@ func CheckName(name string) error {
 type Object struct {
 	Name     string
 	Size     int64
-	Modified time.Time // by the store's clock
+	Modified time.Time // by the backend's clock
 }
 
 // Bucket stores immutable objects. A name consists of segments of letters, digits and .-_, joined
@@ -59,13 +59,13 @@ type Bucket interface {
 	// must know this reads the object.
 	Create(ctx context.Context, name string, size int64, body io.ReadSeeker) error
 	// Open reads an object. The caller closes it. The reader returns an error if bytes were lost in
-	// transit. It may not notice bytes that the store has changed; an Archive notices them. Error:
+	// transit. It may not notice bytes that the backend has changed; an Archive notices them. Error:
 	// ErrNotFound.
 	Open(ctx context.Context, name string) (io.ReadCloser, Object, error)
 	// List returns all objects whose names begin with prefix, in the order of their names. It skips
 	// names up to and including after.
 	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
-	// Delete removes an object. A missing object is not an error. A store with versions only hides
+	// Delete removes an object. A missing object is not an error. A backend with versions only hides
 	// the object. Error: ErrRetained.
 	Delete(ctx context.Context, name string) error
 	// String returns the bucket's URL without credentials, for people.

@@ -22,7 +22,7 @@ import (
 // A claim is not authenticated. This is safe, because readers use it only to decide that they must
 // not begin. A forged claim stops automatic restores, but no manual one.
 
-// ErrNoConditionalPut means that the store may let two callers create the same name.
+// ErrNoConditionalPut means that the backend may let two callers create the same name.
 var ErrNoConditionalPut = errors.New("snapshot: the storage backend does not support conditional PUT, which an automatic restore needs")
 
 // ExclusiveCreator is a Bucket that can check whether only one of several concurrent calls of Create for
@@ -58,7 +58,7 @@ const (
 	maxPeers      = 100
 )
 
-// CheckClaimSupport returns nil if the store supports claims. Errors: ErrNoConditionalPut, those of Bucket.
+// CheckClaimSupport returns nil if the backend supports claims. Errors: ErrNoConditionalPut, those of Bucket.
 func (a *Archive) CheckClaimSupport(ctx context.Context) error {
 	b, ok := a.bucket.(ExclusiveCreator)
 	if !ok {
@@ -72,8 +72,8 @@ func (a *Archive) CheckClaimSupport(ctx context.Context) error {
 // object is not a claim that this release can read), those of Bucket. After an error of Bucket the
 // outcome is unknown.
 //
-// With several stores, a majority must have this claim, and no store that answers may have another.
-// So two peers never both succeed, even if one store fails or lies. Perhaps neither does.
+// With several backends, a majority must have this claim, and no backend that answers may have another.
+// So two peers never both succeed, even if one backend fails or lies. Perhaps neither does.
 func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 	h := Header{Kind: KindClaim, Cluster: c.Cluster, Incarnation: c.Incarnation, Peer: c.By, Created: c.When}
 	raw, err := h.encode()
@@ -93,7 +93,7 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 		return fmt.Errorf("%w: a claim for %d peers", ErrFormat, len(c.Peers))
 	}
 	item, _ := ParseName(prefixOf(c.Cluster, c.Incarnation) + string(KindClaim))
-	// Claimants that begin with different stores would block one another.
+	// Claimants that begin with different backends would block one another.
 	copies := slices.SortedStableFunc(slices.Values(a.replicas()), func(x, y Bucket) int { return strings.Compare(x.String(), y.String()) })
 	claimed := 0
 	var failed error
@@ -114,7 +114,7 @@ func (a *Archive) Claim(ctx context.Context, c IncarnationClaim) error {
 	return nil
 }
 
-// claimIn stores a claim in one store, unless there is one. It always returns the stored one, because
+// claimIn stores a claim in one backend, unless there is one. It always returns the stored one, because
 // other peers will act on that.
 func (a *Archive) claimIn(ctx context.Context, in Bucket, item ObjectInfo, raw []byte) (there IncarnationClaim, err error) {
 	if _, err := a.create(ctx, in, item, int64(len(raw)), bytes.NewReader(raw)); err != nil && !errors.Is(err, ErrExists) {
@@ -123,7 +123,7 @@ func (a *Archive) claimIn(ctx context.Context, in Bucket, item ObjectInfo, raw [
 	return a.readClaim(ctx, in, item)
 }
 
-// ReadClaim reads a claim, which is not authenticated. Of several stores, some may have the claim of
+// ReadClaim reads a claim, which is not authenticated. Of several backends, some may have the claim of
 // a peer that did not succeed. So ReadClaim returns the claim that most stores have. Errors: ErrFormat,
 // ErrHeaderMismatch, ErrCorrupt, those of Bucket.
 func (a *Archive) ReadClaim(ctx context.Context, item ObjectInfo) (c IncarnationClaim, err error) {

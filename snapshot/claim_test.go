@@ -113,8 +113,8 @@ func TestClaimThatFailed(t *testing.T) {
 	}
 }
 
-// In several stores, too, at most one peer gets an incarnation: while each store fails at times, and
-// while one store lies, by showing each peer only what that peer has stored. If no store fails, one
+// In several backends, too, at most one peer gets an incarnation: while each backend fails at times, and
+// while one backend lies, by showing each peer only what that peer has stored. If no backend fails, one
 // peer gets it.
 func TestSlowClaimInSeveralStores(t *testing.T) {
 	t.Parallel()
@@ -157,7 +157,7 @@ func TestSlowClaimInSeveralStores(t *testing.T) {
 	}
 }
 
-// A store that was down when a claim succeeded can have the claim of another peer. Readers go by the
+// A backend that was down when a claim succeeded can have the claim of another peer. Readers go by the
 // majority.
 func TestReadClaimOfTheMajority(t *testing.T) {
 	t.Parallel()

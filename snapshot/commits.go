@@ -8,7 +8,7 @@ import (
 
 const (
 	// sampleInterval is the time between two readings of the commit index, and so about the greatest
-	// error of Behind.
+	// error of Lag.
 	sampleInterval = 250 * time.Millisecond
 	// maxSamples bounds the number of stored readings.
 	maxSamples = 4096
@@ -31,7 +31,7 @@ type commitSample struct {
 	lastSeen time.Time
 }
 
-// NewCommitTracker returns a Commits. committed returns the current commit index, as far as this peer
+// NewCommitTracker returns a CommitTracker. committed returns the current commit index, as far as this peer
 // knows.
 func NewCommitTracker(committed func() uint64, now func() time.Time) *CommitTracker {
 	c := &CommitTracker{committed: committed, now: now}

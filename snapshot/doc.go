@@ -32,7 +32,7 @@
 // index.
 //
 // The package assumes only that a Bucket stores an object completely or not at all. It does not
-// assume that lists are up to date, or that the store is honest. Others may add objects. It
+// assume that lists are up to date, or that the backend is honest. Others may add objects. It
 // guarantees that a restored
 // state was written by a holder of the archive key, and that the log from the snapshot to the
 // requested index is complete. Otherwise it returns an error that names the object.

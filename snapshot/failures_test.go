@@ -212,7 +212,7 @@ func TestShipperReportsEachFailure(t *testing.T) {
 	})
 }
 
-// mirrored keeps each object in several stores.
+// mirrored keeps each object in several backends.
 type mirrored struct {
 	snapshot.Bucket
 	copies []snapshot.Replica
@@ -220,7 +220,7 @@ type mirrored struct {
 
 func (m mirrored) Replicas() []snapshot.Replica { return m.copies }
 
-// One store has an altered copy, one a good copy, and one none. Each of them fails in turn.
+// One backend has an altered copy, one a good copy, and one none. Each of them fails in turn.
 func TestRepairReportsEachFailure(t *testing.T) {
 	t.Parallel()
 	spool, m := t.TempDir(), newMemory()

@@ -35,8 +35,8 @@ const forkExpiry = 7 * 24 * time.Hour
 // the reader does not have. They never hide an authentic object, and never make an incarnation the
 // newest.
 //
-// The times are those in the headers, because a copy of an object has a new time in its store. For
-// unknown objects, the store's time counts too, because nothing protects their headers.
+// The times are those in the headers, because a copy of an object has a new time in its backend. For
+// unknown objects, the backend's time counts too, because nothing protects their headers.
 func (a *Archive) CheckFork(ctx context.Context, ours, unknown []ObjectInfo) error {
 	newer, others, err := a.writePeriods(ctx, ours, unknown)
 	if err != nil {
@@ -89,12 +89,12 @@ func (a *Archive) liveIncarnations(ctx context.Context, cluster [16]byte, ours [
 type writePeriod struct {
 	incarnation             uint64
 	first, last             time.Time // by the clocks of its peers; zero if no header is readable
-	firstStored, lastStored time.Time // by the store's clock
+	firstStored, lastStored time.Time // by the backend's clock
 	hasUnknownTail          bool      // unknown objects follow its authentic ones
 }
 
 // hasOutlived reports whether p wrote for forkExpiry after older had ended. The clocks of the peers and of
-// the store must agree on that.
+// the backend must agree on that.
 func (p writePeriod) hasOutlived(older writePeriod) bool {
 	return p.last.Sub(older.last) > forkExpiry && p.lastStored.Sub(older.lastStored) > forkExpiry
 }
@@ -153,7 +153,7 @@ func pickPerKind(list []ObjectInfo, choose func([]ObjectInfo, func(x, y ObjectIn
 	return chosen
 }
 
-// writePeriodOf takes the store's times from stored, which must not be empty, and the peers' times from the
+// writePeriodOf takes the backend's times from stored, which must not be empty, and the peers' times from the
 // headers of the objects in read. It skips those that are damaged or gone.
 func (a *Archive) writePeriodOf(ctx context.Context, incarnation uint64, stored, read []ObjectInfo) (writePeriod, error) {
 	byTime := func(x, y ObjectInfo) int { return x.Modified.Compare(y.Modified) }

@@ -26,7 +26,7 @@ func TestCheckFork(t *testing.T) {
 	type write struct{ incarnation, hour int }
 	for name, c := range map[string]struct {
 		writes      []write
-		storedAtEnd bool // the store's clock shows one time for all objects, as in a copy
+		storedAtEnd bool // the backend's clock shows one time for all objects, as in a copy
 		older       uint64
 	}{
 		"one after the other":       {writes: []write{{1, 0}, {1, 1}, {2, 2}, {2, 3}}},
@@ -73,7 +73,7 @@ func TestForkWithUnknownKeys(t *testing.T) {
 	t.Parallel()
 	type write struct {
 		incarnation, index uint64
-		hour, stored       int // by the peer's clock, and by the store's
+		hour, stored       int // by the peer's clock, and by the backend's
 		unknown            bool
 	}
 	const week = 200 // hours, a little more

@@ -100,7 +100,7 @@ func itemOf(rest string) (snapshot.ObjectInfo, error) {
 	return item, nil
 }
 
-// IndexAt returns an error if the store does not answer.
+// IndexAt returns an error if the backend does not answer.
 func TestIndexAtNeedsTheStore(t *testing.T) {
 	t.Parallel()
 	m := newMemory()

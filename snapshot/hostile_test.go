@@ -120,7 +120,7 @@ func TestTakenNames(t *testing.T) {
 	})
 }
 
-// The end of the archive is deleted. The shipper notices at its next look, or the next one when it
+// The end of the archive is deleted. The shipper notices at its next scan, or the next one when it
 // begins, and ships the end again.
 func TestDeletedTailIsShippedAgain(t *testing.T) {
 	t.Parallel()

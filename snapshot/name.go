@@ -18,7 +18,7 @@ const (
 	maxNameAttempts = 16
 )
 
-// ObjectInfo describes one object by its name. Examine tells which names are those of the cluster, and
+// ObjectInfo describes one object by its name. VerifyNames tells which names are those of the cluster, and
 // only the object itself can prove its content.
 type ObjectInfo struct {
 	Object

@@ -176,7 +176,7 @@ func LastContiguousIndex(list []ObjectInfo, s ObjectInfo) uint64 {
 }
 
 // IndexAt returns the highest index of an incarnation that the archive had at the given time, by
-// the time of the cluster. It checks the result against the times of the store. An incarnation of 0
+// the time of the cluster. It checks the result against the times of the backend. An incarnation of 0
 // means the newest one. Errors: ErrNoSnapshot, ErrUnreliableTimes, those of Bucket.
 func (a *Archive) IndexAt(ctx context.Context, list []ObjectInfo, incarnation uint64, when time.Time) (uint64, error) {
 	if incarnation == 0 {
@@ -237,7 +237,7 @@ func (a *Archive) countCreatedUntil(ctx context.Context, objects []ObjectInfo, w
 	return low, nil
 }
 
-// maxStoreSkew is the largest difference between the clocks of a store and a cluster that is ignored.
+// maxStoreSkew is the largest difference between the clocks of a backend and a cluster that is ignored.
 const maxStoreSkew = time.Minute
 
 // checkTimes returns ErrUnreliableTimes unless objects[:at] can be those that were made until when.
@@ -248,7 +248,7 @@ func (a *Archive) checkTimes(ctx context.Context, objects []ObjectInfo, at int, 
 			return fmt.Errorf("%w (the backend had index %d before that time)", ErrUnreliableTimes, item.Last)
 		}
 	}
-	// A store also has late times for objects that were copied into it. So only a header proves disorder.
+	// A backend also has late times for objects that were copied into it. So only a header proves disorder.
 	first := slices.IndexFunc(objects[:at], func(i ObjectInfo) bool { return i.Modified.After(late) })
 	if first < 0 || objects[first].Last == objects[at-1].Last {
 		return nil

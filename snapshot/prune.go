@@ -62,7 +62,7 @@ func Retain(list []ObjectInfo, policy Retention, verified map[string]bool) (keep
 }
 
 // Retain is like the function Retain, but no single clock decides. It keeps an object if the policy keeps it
-// by the times of the store, or by the times that the cluster wrote into the snapshots. It may read the header
+// by the times of the backend, or by the times that the cluster wrote into the snapshots. It may read the header
 // of each snapshot. list has the authentic objects. Errors: those of Bucket.
 //
 // It also keeps all objects of an older incarnation, unless that is proven to be superseded: no object
@@ -107,7 +107,7 @@ func (a *Archive) retainByBothClocks(ctx context.Context, list []ObjectInfo, pol
 			dated[n].Modified = h.Created
 		case errors.Is(err, ErrUnavailable), errors.Is(err, ErrForbidden), ctx.Err() != nil:
 			return nil, nil, err
-		} // otherwise the snapshot is damaged or gone, and has only the store's time
+		} // otherwise the snapshot is damaged or gone, and has only the backend's time
 	}
 	byCluster, _ := Retain(dated, policy, verified)
 	stays := map[string]bool{}
@@ -251,7 +251,7 @@ func (p Retention) selectSnapshots(snapshots []ObjectInfo) map[string]bool {
 type PruneResult struct {
 	Deleted  int
 	Bytes    int64
-	Retained []ObjectInfo // objects that the store's retention still protects; a later Prune deletes them
+	Retained []ObjectInfo // objects that the backend's retention still protects; a later Prune deletes them
 	Left     int          // objects that are left because of the error
 }
 

@@ -10,20 +10,20 @@ import (
 	"strings"
 )
 
-// ReplicaLag describes what one store of several lacks.
+// ReplicaLag describes what one backend of several lacks.
 type ReplicaLag struct {
-	Store   string // address of the store, for people
+	Store   string // address of the backend, for people
 	Objects int
 	Bytes   int64
-	Err     error // reason why the store could not be listed or filled, if it is known
+	Err     error // reason why the backend could not be listed or filled, if it is known
 }
 
-// Repair copies objects of one cluster to those of several stores that lack them, up to about budget
-// bytes. It returns what the stores lack afterwards, in no particular order. It copies only what is
+// Repair copies objects of one cluster to those of several backends that lack them, up to about budget
+// bytes. It returns what the backends lack afterwards, in no particular order. It copies only what is
 // authentic, and replaces the altered copies that it or a reader has found. It leaves claims alone,
-// because nothing authenticates them. With one store, it does nothing.
+// because nothing authenticates them. With one backend, it does nothing.
 //
-// wanted is sorted by name. It must not have items that should be deleted: a store may have missed
+// wanted is sorted by name. It must not have items that should be deleted: a backend may have missed
 // that, and Repair would copy them back to the others.
 func (a *Archive) Repair(ctx context.Context, wanted []ObjectInfo, c Cipher, budget int64) (lags []ReplicaLag, err error) {
 	if len(a.replicas()) == 1 || len(wanted) == 0 {
@@ -74,7 +74,7 @@ func (a *Archive) Repair(ctx context.Context, wanted []ObjectInfo, c Cipher, bud
 	return lags, ctx.Err()
 }
 
-// replicaInventory is a store, and what Repair knows of it.
+// replicaInventory is a backend, and what Repair knows of it.
 type replicaInventory struct {
 	Bucket
 	has        []bool // for each wanted item, whether the list has it
@@ -82,7 +82,7 @@ type replicaInventory struct {
 	lag        ReplicaLag
 }
 
-// copyTo copies an object to the stores that lack it, and to those whose copy it finds altered. It
+// copyTo copies an object to the backends that lack it, and to those whose copy it finds altered. It
 // returns those that still lack it.
 func (a *Archive) copyTo(ctx context.Context, lacks, have []*replicaInventory, i ObjectInfo, c Cipher) (left []*replicaInventory) {
 	file, err := os.CreateTemp(a.spoolDir, "spike-ha-archive-*")
@@ -134,7 +134,7 @@ func (a *Archive) replaceCopy(ctx context.Context, to Bucket, i ObjectInfo, c Ci
 	return a.createAndVerify(ctx, to, i, body)
 }
 
-// createAndVerify creates an object, and opens it. A store that loses what it accepts would look healthy
+// createAndVerify creates an object, and opens it. A backend that loses what it accepts would look healthy
 // otherwise.
 func (a *Archive) createAndVerify(ctx context.Context, to Bucket, i ObjectInfo, body *io.SectionReader) error {
 	_, err := body.Seek(0, io.SeekStart)

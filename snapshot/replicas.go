@@ -6,24 +6,24 @@ import (
 	"io"
 )
 
-// ReplicatedBucket is a Bucket that keeps each object in several stores. Only an Archive can tell whether a
-// copy has the right bytes. So an Archive reads from the stores one after the other, until one copy
+// ReplicatedBucket is a Bucket that keeps each object in several backends. Only an Archive can tell whether a
+// copy has the right bytes. So an Archive reads from the backends one after the other, until one copy
 // is authentic.
 type ReplicatedBucket interface {
 	Bucket
-	// Replicas returns the stores, in the order in which to read from them.
+	// Replicas returns the backends, in the order in which to read from them.
 	Replicas() []Replica
 }
 
-// Replica is one of several stores.
+// Replica is one of several backends.
 type Replica interface {
 	Bucket
-	// MarkCorrupt reports that an object in this store is not authentic, and a copy elsewhere is. The
-	// store's List leaves it out from now on, until Create has stored it again.
+	// MarkCorrupt reports that an object in this backend is not authentic, and a copy elsewhere is. The
+	// backend's List leaves it out from now on, until Create has stored it again.
 	MarkCorrupt(name string, err error)
 }
 
-// replicas returns the stores of the archive.
+// replicas returns the backends of the archive.
 func (a *Archive) replicas() (list []Bucket) {
 	several, ok := a.bucket.(ReplicatedBucket)
 	if !ok {
@@ -40,7 +40,7 @@ func isCorrupt(err error) bool {
 	return errors.Is(err, ErrCorrupt) || errors.Is(err, ErrFormat) || errors.Is(err, ErrHeaderMismatch)
 }
 
-// tryEachReplica calls read with the stores that may have a copy of an item, until it succeeds. read
+// tryEachReplica calls read with the backends that may have a copy of an item, until it succeeds. read
 // also reports whether another copy could help. The error is that of the copy that says most: a
 // store that did not answer may have a good one.
 func (a *Archive) tryEachReplica(ctx context.Context, item ObjectInfo, read func(from Bucket) (again bool, err error)) error {

@@ -58,7 +58,7 @@ func readAll(ctx context.Context, a *snapshot.Archive, i snapshot.ObjectInfo) (e
 	return err
 }
 
-// A store that changes what it holds is passed over.
+// A backend that changes what it holds is passed over.
 func TestLyingStore(t *testing.T) {
 	t.Parallel()
 	for liar := range 3 {
@@ -89,7 +89,7 @@ func TestRefusedEntry(t *testing.T) {
 	}
 }
 
-// A store that lost everything is filled again, within the budget, and without what is not wanted any
+// A backend that lost everything is filled again, within the budget, and without what is not wanted any
 // more. Altered copies do not spread. They are replaced.
 func TestRepair(t *testing.T) {
 	t.Parallel()
@@ -120,7 +120,7 @@ func TestRepair(t *testing.T) {
 	}
 }
 
-// An altered copy that a reader passes over is replaced at the next repair, although all stores list
+// An altered copy that a reader passes over is replaced at the next repair, although all backends list
 // the object.
 func TestRepairOfWhatReadersFound(t *testing.T) {
 	t.Parallel()
@@ -142,12 +142,12 @@ func TestRepairOfWhatReadersFound(t *testing.T) {
 	}
 }
 
-// forgetful is a store that accepts everything, and keeps nothing.
+// forgetful is a backend that accepts everything, and keeps nothing.
 type forgetful struct{ *memory }
 
 func (forgetful) Create(context.Context, string, int64, io.ReadSeeker) error { return nil }
 
-// A store that loses what it accepts lags, whatever it says. So does one for which no copy can be read.
+// A backend that loses what it accepts lags, whatever it says. So does one for which no copy can be read.
 func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 	t.Parallel()
 	stores, _, list := threeStores(t)
@@ -177,7 +177,7 @@ func TestRepairDetectsBackendThatLosesObjects(t *testing.T) {
 	}
 }
 
-// unreadable is a store whose Open fails with err, if that is set.
+// unreadable is a backend whose Open fails with err, if that is set.
 type unreadable struct {
 	*memory
 	err        error

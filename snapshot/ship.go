@@ -55,7 +55,7 @@ type ShipperConfig struct {
 	Interval func() time.Duration
 	// MaxBackoff bounds the pause after an error (default 30 s).
 	MaxBackoff time.Duration
-	// ScanInterval is the time between two looks at what is in the archive (default 10 min).
+	// ScanInterval is the time between two scans of the archive (default 10 min).
 	ScanInterval time.Duration
 	// KnownShippedIndex returns the index up to which a previous shipper of this incarnation has shipped, as far
 	// as this peer knows. Optional.
@@ -77,9 +77,9 @@ type ShipperStatus struct {
 	Snapshot ObjectInfo // newest known snapshot
 	Error    string     // error of the last attempt; empty if it succeeded
 	Since    time.Time  // time of the last successful attempt
-	Findings Findings   // objects that the cluster did not store, at the last look
+	Findings Findings   // objects that the cluster did not store, at the last scan
 	// Cut is the index up to which the archive had everything before its end disappeared. It is 0 if
-	// nothing was missing at the last look.
+	// nothing was missing at the last scan.
 	Cut   uint64
 	Found time.Time // time at which the findings or the cut were first seen
 }
@@ -96,7 +96,7 @@ type Shipper struct {
 	nextSnapshotAt time.Time                  // earliest time of the next snapshot after a failure
 	snapshotRetry  backoff.ExponentialBackOff // delays after failed snapshots
 	snapshotError  string                     // error of the last scheduled snapshot; empty if it succeeded
-	nextScanAt     time.Time                  // time of the next look at the archive
+	nextScanAt     time.Time                  // time of the next scan of the archive
 
 	wake               chan struct{} // capacity 1; signals that there is much to ship
 	shippedKeyringHash [32]byte      // SHA-256 of the keyring that is in the archive
@@ -129,7 +129,7 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 	return &Shipper{cfg: cfg, snapshotRetry: retry, wake: make(chan struct{}, 1)}
 }
 
-// Wake makes the Shipper read the log now, not only after ShipInterval. It has no effect while the store
+// Wake makes the Shipper read the log now, not only after ShipInterval. It has no effect while the backend
 // fails.
 func (s *Shipper) Wake() {
 	select {
@@ -225,21 +225,21 @@ func (s *Shipper) recordError(err error) (first bool) {
 	return first
 }
 
-// isScanDue reports whether it is time to look at the archive.
+// isScanDue reports whether it is time to scan the archive.
 func (s *Shipper) isScanDue() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return !s.cfg.Now().Before(s.nextScanAt)
 }
 
-// scheduleScan sets the time of the next look.
+// scheduleScan sets the time of the next scan.
 func (s *Shipper) scheduleScan(in time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.nextScanAt = s.cfg.Now().Add(in)
 }
 
-// findResumeIndex looks at the archive and returns its end, from which shipping continues. So if the end was
+// findResumeIndex scans the archive and returns its end, from which shipping continues. So if the end was
 // deleted, it is shipped again. Objects that the list does not show yet are also shipped again.
 func (s *Shipper) findResumeIndex(ctx context.Context) (uint64, error) {
 	before := s.Status()
@@ -296,7 +296,7 @@ type archivePosition struct {
 	hasGap bool // the log continues after a gap
 }
 
-// scanArchive lists the archive, from the snapshot that is known if there is one, and judges its
+// scanArchive lists the archive, from the snapshot that is known if there is one, and verifies its
 // objects.
 func (s *Shipper) scanArchive(ctx context.Context, from ObjectInfo) (at archivePosition, f Findings, err error) {
 	var list []ObjectInfo
@@ -353,7 +353,7 @@ func (s *Shipper) ship(ctx context.Context, at uint64) (uint64, error) {
 	return at, ctx.Err()
 }
 
-// rescanIfNameTaken looks at the archive soon if another object had the name of an item.
+// rescanIfNameTaken scans the archive soon if another object had the name of an item.
 func (s *Shipper) rescanIfNameTaken(item ObjectInfo) {
 	if item.Attempt > 0 {
 		s.scheduleScan(0)

@@ -135,9 +135,9 @@ func replayed(t *testing.T, a *snapshot.Archive) (state string, last uint64) {
 	return s.state, plan.Last
 }
 
-// Two peers ship at the same time, stop, and follow one another. The store fails, the log is
+// Two peers ship at the same time, stop, and follow one another. The backend fails, the log is
 // compacted, and keyrings change. The archive must restore to the state of the log, within a second
-// after the store works again.
+// after the backend works again.
 func TestSlowShippers(t *testing.T) {
 	t.Parallel()
 	for range 20 {
@@ -205,7 +205,7 @@ func TestSlowShippers(t *testing.T) {
 	}
 }
 
-// A segment was lost in the store. The next shipper makes a snapshot at once, so that the archive leads to
+// A segment was lost in the backend. The next shipper makes a snapshot at once, so that the archive leads to
 // the newest entry again.
 func TestGapIsClosedAtOnce(t *testing.T) {
 	t.Parallel()
@@ -238,7 +238,7 @@ func TestGapIsClosedAtOnce(t *testing.T) {
 	})
 }
 
-// The status shows how far a shipper is behind while the store is down, and that it has caught up
+// The status shows how far a shipper is behind while the backend is down, and that it has caught up
 // afterwards.
 func TestShippingStatus(t *testing.T) {
 	t.Parallel()
@@ -439,7 +439,7 @@ func TestScheduledSnapshotThatFails(t *testing.T) {
 	})
 }
 
-// noSnapshots is a store that can be told to refuse snapshots.
+// noSnapshots is a backend that can be told to refuse snapshots.
 type noSnapshots struct {
 	*memory
 	lock    sync.Mutex // guards the next fields

@@ -13,7 +13,7 @@ import (
 func hour(n int) time.Time { return time.Unix(1700000000, 0).Add(time.Duration(n) * time.Hour) }
 
 // dated returns an archive with snapshots of index 1, 2, …. The cluster made them at the hours in made, and
-// the store has them from the hours in stored.
+// the backend has them from the hours in stored.
 func dated(t *testing.T, made, stored []int) (*snapshot.Archive, []snapshot.ObjectInfo) {
 	t.Helper()
 	a := snapshot.New(newMemory(), "", t.TempDir())
@@ -66,7 +66,7 @@ func TestRetentionNeedsBothClocks(t *testing.T) {
 	}
 }
 
-// A date that no majority has confirmed selects no state, even if the store cannot contradict it.
+// A date that no majority has confirmed selects no state, even if the backend cannot contradict it.
 func TestIndexAtRefusesUnconfirmedTimes(t *testing.T) {
 	t.Parallel()
 	const count = 5

@@ -113,7 +113,7 @@ func TestMovesAreChecked(t *testing.T) {
 	other.StartAll()
 	c.WaitInSync()
 	other.Leader()
-	// A busy machine may have no leader for a moment, so the question is repeated.
+	// A busy machine may have no leader for a moment, so the query is repeated.
 	answer := func(ask func() error) (err error) {
 		eventually(t, "an answer of n1, leading", func() bool {
 			makeLeader(c, "n1")

@@ -36,7 +36,7 @@ func (ms *Members) Admit(ctx context.Context, req *peerpb.AdmitRequest) (*peerpb
 	ms.recordAnnouncedAddress(req.GetId(), req.GetAddress())
 	if ms.log.LeaderTerm() == 0 {
 		leader := ms.log.LeaderID()
-		// A question is forwarded only once.
+		// A query is forwarded only once.
 		if leader == "" || leader == from || ms.IsMember(from) && from != req.GetId() {
 			return &peerpb.AdmitResponse{}, nil
 		}

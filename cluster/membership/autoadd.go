@@ -16,7 +16,7 @@ import (
 
 // This file adds and promotes peers because of a setting, without an operator.
 //
-// After a cold start, the peer that began the cluster takes in the others. Its marker lists those
+// After a cold start, the peer that began the cluster adds the others. Its marker lists those
 // that it still has to add, and those that it still has to promote. So it does both only once.
 //
 // With Config.AutoJoin, the leader adds an empty peer when that peer asks whether it is a member. The

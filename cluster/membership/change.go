@@ -12,7 +12,7 @@ import (
 	"github.com/spike-ha/spike-ha/cluster/internal/peerpb"
 )
 
-// This file changes the members, on the leader. The mutex changing allows one change at a time. The
+// This file changes the members, on the leader. The mutex changeMu allows one change at a time. The
 // library gets the index of the configuration that the decision was based on. So the change fails
 // when another change was made in between.
 

@@ -54,7 +54,7 @@ func (ms *Members) runDeadMemberCleanup() {
 
 // lastContact records when a leader last saw each other member, since it began to lead.
 type lastContact struct {
-	// A longer pause between two looks means that this peer itself was stopped, so it starts again.
+	// A longer pause between two updates means that this peer itself was stopped, so it starts again.
 	maxGap    time.Duration
 	minVoters int // number of voters that must stay
 	term      uint64

@@ -49,7 +49,7 @@ type ColdStartAttempt struct {
 	Peers []Peer
 }
 
-// RestoreSource is a place outside the cluster that has a state for a new cluster. One goroutine calls its
+// RestoreSource is a source outside the cluster that has a state for a new cluster. One goroutine calls its
 // methods. After an error, it calls them again a little later.
 type RestoreSource interface {
 	// Read finds and checks the state to begin with. It sets all fields of SeedOptions except Dir, ID
@@ -167,7 +167,7 @@ func (ms *Members) checkAllPeersEmpty(ctx context.Context) error {
 }
 
 // writeSeed writes the state into the empty stores of this peer. The state is complete once the marker
-// says so. The caller holds step.
+// says so. The caller holds stepMu.
 func (ms *Members) writeSeed(s SeedOptions) error {
 	if err := removePartialSeed(ms.cfg.Dir); err != nil {
 		return err

@@ -48,7 +48,7 @@ func (ms *Members) runFencing() {
 //   - A peer that has had a leader for Timing.StableAfter continues. It remembers the other incarnation
 //     durably, and raises an alarm.
 //   - A peer that has just started cannot know which of the two clusters is the good one. It stops
-//     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.Mistaken.
+//     before it could give old answers, but keeps its data. An operator decides: see RecoverOptions.AllowSuperseded.
 func (ms *Members) compareIncarnation(from string, s *peerpb.Scope) {
 	m := ms.marker.Load()
 	if m.GetPhase() < peerpb.Phase_PHASE_STARTED || string(s.GetClusterId()) != string(m.GetClusterId()) ||
@@ -96,7 +96,7 @@ func (ms *Members) isKnownVoter(id string) bool {
 	return ok && s.Suffrage == raft.Voter
 }
 
-// splitBrainAlarmTicks is how many ticks of belong the alarm stays on after the last message from a peer that
+// splitBrainAlarmTicks is how many ticks of runMembershipCheck the alarm stays on after the last message from a peer that
 // was recovered into another cluster. That peer repeats its message at each of its own ticks.
 const splitBrainAlarmTicks = 10
 

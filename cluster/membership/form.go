@@ -58,7 +58,7 @@ func (ms *Members) runFormation() {
 	}
 }
 
-// formStep does the next possible steps. An error names the obstacle, and form tries again.
+// formStep does the next possible steps. An error names the obstacle, and runFormation tries again.
 func (ms *Members) formStep(ctx context.Context) (done bool, err error) {
 	m := ms.marker.Load()
 	switch {

@@ -21,7 +21,7 @@ import (
 // An empty peer that is a voter has lost its data, and perhaps a vote. It stays out until an
 // operator removes it and adds it again.
 
-// membershipStatus is the leader's answer about a peer's place in the cluster.
+// membershipStatus is the leader's answer about a peer's membership.
 type membershipStatus struct {
 	verdict             peerpb.AdmitResponse_Verdict
 	clusterID           []byte

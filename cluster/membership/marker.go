@@ -129,7 +129,7 @@ func (ms *Members) IsOwnCluster(s *peerpb.Scope) bool {
 	return ok && string(s.GetClusterId()) == string(id[:]) && s.GetIncarnation() == inc
 }
 
-// setMarker writes m durably, with the given phase. The caller holds step, or the peer does not run
+// setMarker writes m durably, with the given phase. The caller holds stepMu, or the peer does not run
 // yet.
 func (ms *Members) setMarker(m *peerpb.Marker, phase peerpb.Phase) error {
 	m = proto.Clone(m).(*peerpb.Marker)
@@ -156,7 +156,7 @@ func openData(ctx context.Context, dir string, m *peerpb.Marker, o storage.Optio
 	phase := m.GetPhase()
 	switch {
 	case err != nil:
-	case phase < peerpb.Phase_PHASE_READY && has && !isColdStartPending(m): // see seed
+	case phase < peerpb.Phase_PHASE_READY && has && !isColdStartPending(m): // see writeSeed
 		err = fmt.Errorf("%w: %s has Raft data, but no cluster marker file", mux.ErrForeignData, dir)
 	case phase >= peerpb.Phase_PHASE_STARTED:
 		// The library also takes snapshots for state. But only the log file has the term and the

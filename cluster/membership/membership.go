@@ -26,15 +26,15 @@
 // # Files
 //
 //	marker.go                the durable record of the cluster that this peer belongs to
-//	addresses.go                the addresses of peers
+//	addresses.go             the addresses of peers
 //	form.go, coldstart.go    begin a cluster, on the coordinator
 //	prepare.go               the same, on the other peers
 //	join.go                  lets this peer join a cluster
 //	view.go                  decides which peers count as members, also while this peer's log is old
-//	check.go                finds out that this peer was removed
+//	check.go                 finds out that this peer was removed
 //	fence.go                 finds out that a recovery left this peer or another one behind
 //	change.go                makes changes, on the leader
-//	request.go                   sends changes to the leader, from any peer
+//	request.go               sends changes to the leader, from any peer
 //	cleanup.go               removes dead members
 //	seed.go, recover.go      work on the data of stopped peers
 package membership
@@ -56,7 +56,7 @@ import (
 )
 
 // Log is the part of this peer's replicated log that its membership needs. Any goroutine may call
-// its methods. port.ErrNotReady and mux.ErrNoLeader mean that nothing was done.
+// its methods. mux.ErrNotReady and mux.ErrNoLeader mean that nothing was done.
 type Log interface {
 	// Start runs Raft on the data of this peer. It is called once.
 	Start() error
@@ -148,9 +148,9 @@ type Members struct {
 	caughtUp atomic.Bool
 
 	removed atomic.Bool // the leader answered that this peer is not a member
-	// Ticks of belong that found a leader, minus those that found none. Bounded.
+	// Ticks of runMembershipCheck that found a leader, minus those that found none. Bounded.
 	stableTicks     atomic.Int64
-	splitBrainTicks atomic.Int64 // ticks of belong until the alarm PeerSplitBrain ends, see compareIncarnation
+	splitBrainTicks atomic.Int64 // ticks of runMembershipCheck until the alarm PeerSplitBrain ends, see compareIncarnation
 
 	mu      sync.Mutex // guards problem
 	problem error      // reason why forming or joining is blocked, or nil

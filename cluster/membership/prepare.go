@@ -21,7 +21,7 @@ func (ms *Members) Form(ctx context.Context, req *peerpb.FormRequest) (*peerpb.F
 	defer ms.stepMu.Unlock()
 	verdict, err := ms.handleFormStep(from, req)
 	if err != nil {
-		// A running peer learns its own problems in belong, which also notices when they end.
+		// A running peer learns its own problems in runMembershipCheck, which also notices when they end.
 		if !ms.running.Load() {
 			ms.setProblem(fmt.Errorf("%s: %w", req.GetStep(), err))
 		}

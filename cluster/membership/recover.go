@@ -30,7 +30,7 @@ import (
 //     entries, even for clients and write ids that remember one.
 //   - The cluster gets a higher incarnation, drawn at random. So two independent recoveries do not
 //     get the same one. Peers of different incarnations exchange neither Raft's messages nor calls.
-//   - The recovered peer keeps looking for the old members (fence), and tells them about the
+//   - The recovered peer keeps looking for the old members (runFencing), and tells them about the
 //     recovery. An old member may also learn it when it asks for a leader. It records that in its
 //     marker, stops, and does not start again: see compareIncarnation.
 //

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// certWatcher judges the certificates of open connections again: when they end, and when trust changes.
+// certWatcher checks the certificates of open connections again: when they end, and when trust changes.
 type certWatcher struct {
 	verify    func(tls.ConnectionState) error
 	grace     time.Duration
@@ -26,7 +26,7 @@ type watchedConn struct {
 
 var errCertExpired = errors.New("the certificate of the connection has expired")
 
-// WatchCert closes a connection that this process has dialled when the gate would no longer accept the
+// WatchCert closes a connection that this process has dialled when the listener would no longer accept the
 // other side. The caller must call stop when the connection ends.
 func (g *Listener) WatchCert(state tls.ConnectionState, close func()) (stop func()) {
 	return g.watchCert(state, nil, close)
@@ -56,10 +56,10 @@ func (g *Listener) watchCert(state tls.ConnectionState, changed <-chan struct{},
 	}
 }
 
-// runCertRevalidation judges all connections after each change.
+// runCertRevalidation checks all connections after each change.
 func (g *Listener) runCertRevalidation() {
 	for {
-		changed := g.trustChanged() // before the judgement, so that no change is missed
+		changed := g.trustChanged() // before the check, so that no change is missed
 		g.certs.mu.Lock()
 		links := make([]*watchedConn, 0, len(g.certs.conns))
 		for l := range g.certs.conns {
@@ -77,7 +77,7 @@ func (g *Listener) runCertRevalidation() {
 	}
 }
 
-// scheduleExpiryCheck judges l when its certificates have ended and the grace is over.
+// scheduleExpiryCheck checks l when its certificates have ended and the grace is over.
 func (g *Listener) scheduleExpiryCheck(l *watchedConn) {
 	t := &g.certs
 	t.mu.Lock()

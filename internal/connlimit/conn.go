@@ -14,12 +14,12 @@ type conn struct {
 	net.Conn
 	listener    *Listener
 	source      source
-	sourceSlots chan struct{} // see queue.slots; nil if the address is preferred
-	identity    string        // set before the connection has a place
+	sourceSlots chan struct{} // see handshakeQueue.slots; nil if the address is preferred
+	identity    string        // set before the connection has a slot
 
 	// These fields belong to the goroutine of the handshake.
 	isHandshaking bool
-	cpuSlot       chan struct{} // place in computing that the handshake has; nil: none
+	cpuSlot       chan struct{} // element of cpuSlots that the handshake has; nil: none
 	received      int
 
 	lastActive   atomic.Int64 // time at which data was last received, or a request ended
@@ -27,10 +27,10 @@ type conn struct {
 	closed       atomic.Bool
 	isServerTurn atomic.Bool // whether the handshake waits for this process, and not for the client
 
-	// The mutex of the gate guards these fields.
+	// The mutex of the listener guards these fields.
 	isRemoved     bool
 	seq           uint64        // order of acceptance
-	queueElement  *list.Element // place among the unfinished handshakes
+	queueElement  *list.Element // entry among the pending handshakes
 	slots         *connSlots
 	stopCertWatch func() // ends the watch over its certificate
 }

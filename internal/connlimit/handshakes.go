@@ -7,9 +7,9 @@ import (
 )
 
 const (
-	// maxKnownSources is the number of known addresses that a gate remembers.
+	// maxKnownSources is the number of known addresses that a listener remembers.
 	maxKnownSources = 1024
-	// knownSourceAllowance is the number of unfinished handshakes that a known address may have before they count.
+	// knownSourceAllowance is the number of pending handshakes that a known address may have before they count.
 	// It is small, because an attacker may be at the same address.
 	knownSourceAllowance = 16
 )
@@ -47,21 +47,21 @@ func (g *Listener) sourceOf(c net.Conn) source {
 	return source{network: network}
 }
 
-// pendingHandshakes holds the connections whose handshake is not complete. The mutex of the gate guards
+// pendingHandshakes holds the connections whose handshake is not complete. The mutex of the listener guards
 // it.
 type pendingHandshakes struct {
 	limit   int
 	total   int
 	seq     uint64 // number of handshakes so far
 	sources map[source]*handshakeQueue
-	known   map[source]bool // sources at which an identity with reserved places was
+	known   map[source]bool // sources at which an identity with reserved slots was
 }
 
 // handshakeQueue holds the handshakes of one source, the oldest first.
 type handshakeQueue struct {
 	list.List
-	// Places for the handshakes that may use the processor or wait for it. All others of the source
-	// wait for such a place first, so the sources take turns.
+	// Slots for the handshakes that may use the processor or wait for it. All others of the source
+	// wait for such a slot first, so the sources share the processor fairly.
 	slots chan struct{}
 }
 
@@ -89,7 +89,7 @@ func (u *pendingHandshakes) add(c *conn) (dropped *conn) {
 func (q *handshakeQueue) oldest() *conn { return q.Front().Value.(*conn) }
 
 // evictionCandidate returns the oldest connection that waits for its client. If all wait for the processor of
-// this machine, the clients are not at fault, and silent returns the newest one.
+// this machine, the clients are not at fault, and evictionCandidate returns the newest one.
 func (q *handshakeQueue) evictionCandidate() *conn {
 	for e := q.Front(); e != nil; e = e.Next() {
 		if c := e.Value.(*conn); !c.isServerTurn.Load() {

@@ -3,13 +3,13 @@
 // It assumes that any client can open connections, and that a TLS configuration proves the
 // identity of a client. It guarantees:
 //
-//   - A client without an identity holds at most an unfinished handshake. There is a budget for
+//   - A client without an identity holds at most an pending handshake. There is a budget for
 //     these. When it is used up, the oldest silent one of the address with the most is dropped. So a
-//     new client always gets its turn.
-//   - Addresses take turns at the processor. A handshake does not wait for all those of another
+//     new client always gets a handshake.
+//   - Addresses share the processor fairly. A handshake does not wait for all those of another
 //     address.
 //   - A client with an identity cannot use up the open connections. Each identity has a limit, and
-//     some places are reserved for the identities that keep the cluster alive.
+//     some slots are reserved for the identities that keep the cluster alive.
 //   - An open connection ends when its certificate is no longer trusted.
 //   - Refused connections are counted, and logged at intervals. They cannot fill the log.
 package connlimit
@@ -40,15 +40,15 @@ const (
 
 // Config has the settings of a Listener.
 type Config struct {
-	// TLS authenticates both sides. Its VerifyConnection judges a client in the handshake, and again
-	// when trust changes. Without TLS, the gate takes the address of a client for its identity.
+	// TLS authenticates both sides. Its VerifyConnection checks a client in the handshake, and again
+	// when trust changes. Without TLS, the listener takes the address of a client for its identity.
 	TLS *tls.Config
 	// Identify returns the identity that a connection counts for, and whether that identity may use
-	// the reserved places. An error refuses the connection. It is not used without TLS.
+	// the reserved slots. An error refuses the connection. It is not used without TLS.
 	Identify func(tls.ConnectionState) (who string, reserved bool, err error)
-	// Limits limits the open connections, and ReservedLimits those of identities with reserved places.
+	// Limits limits the open connections, and ReservedLimits those of identities with reserved slots.
 	Limits, ReservedLimits Limits
-	// MaxPendingHandshakes is the largest number of unfinished handshakes. 0 means 1024.
+	// MaxPendingHandshakes is the largest number of pending handshakes. 0 means 1024.
 	MaxPendingHandshakes int
 	// HandshakeTimeout is the longest time for a handshake. 0 means DefaultHandshakeTimeout.
 	HandshakeTimeout time.Duration
@@ -75,11 +75,11 @@ type Listener struct {
 	certs      certWatcher
 
 	ready      chan net.Conn
-	cpuSlots   [2]chan struct{} // places for handshakes that use the processor: of others, of known addresses
+	cpuSlots   [2]chan struct{} // slots for handshakes that use the processor: of others, of known addresses
 	done       chan struct{}
 	closeDone  func() // closes done
 	acceptOnce sync.Once
-	wg         sync.WaitGroup // goroutines of the gate; only added to under mu, while closed is false
+	wg         sync.WaitGroup // goroutines of the listener; only added to under mu, while closed is false
 
 	mu                   sync.Mutex // guards the fields below
 	closed               bool
@@ -87,7 +87,7 @@ type Listener struct {
 	slots, reservedSlots connSlots
 }
 
-// New returns a gate for the connections that l accepts. The gate closes l.
+// New returns a listener for the connections that l accepts. The listener closes l.
 func New(l net.Listener, c Config) *Listener {
 	if c.MaxPendingHandshakes <= 0 {
 		c.MaxPendingHandshakes = 1024
@@ -131,7 +131,7 @@ func (g *Listener) Accept() (net.Conn, error) {
 	}
 }
 
-// spawn runs f in a goroutine that Close waits for. It returns false if the gate is closed.
+// spawn runs f in a goroutine that Close waits for. It returns false if the listener is closed.
 func (g *Listener) spawn(f func()) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -181,12 +181,12 @@ func (g *Listener) beginHandshake(raw net.Conn) {
 	}
 }
 
-// serveConn completes the handshake of c, gives it a place and hands it out.
+// serveConn completes the handshake of c, gives it a slot and hands it out.
 func (g *Listener) serveConn(c *conn) {
 	changed := g.trustChanged() // before the certificate is verified, so that no change is missed
 	out, state, err := g.handshake(c)
 	if err != nil {
-		if !c.closed.Load() { // otherwise the gate has dropped it, and counted that
+		if !c.closed.Load() { // otherwise the listener has dropped it, and counted that
 			g.rejections.add(c.handshakeFailureReason(err), c.source.String(), err)
 		}
 		_ = c.Close()
@@ -213,7 +213,7 @@ func (g *Listener) serveConn(c *conn) {
 	}
 }
 
-// assignSlot gives c a place among the open connections. It returns false if c is closed.
+// assignSlot gives c a slot among the open connections. It returns false if c is closed.
 func (g *Listener) assignSlot(c *conn, reserved bool) bool {
 	c.touch()
 	g.mu.Lock()
@@ -270,7 +270,7 @@ func (g *Listener) trustChanged() <-chan struct{} {
 	return g.cfg.TrustChanged()
 }
 
-// ConnState tells the gate which connections carry a request. Use it as the ConnState of an
+// ConnState tells the listener which connections carry a request. Use it as the ConnState of an
 // http.Server. Without it, a connection is idle when it receives nothing.
 func (g *Listener) ConnState(nc net.Conn, s http.ConnState) {
 	if c := unwrapConn(nc); c != nil {
@@ -279,7 +279,7 @@ func (g *Listener) ConnState(nc net.Conn, s http.ConnState) {
 	}
 }
 
-// UnderlyingConn returns the connection as the listener below the gate has accepted it. nc is one that
+// UnderlyingConn returns the connection as the listener below the listener has accepted it. nc is one that
 // Accept has returned.
 func UnderlyingConn(nc net.Conn) net.Conn {
 	if c := unwrapConn(nc); c != nil {
@@ -288,7 +288,7 @@ func UnderlyingConn(nc net.Conn) net.Conn {
 	return nc
 }
 
-// unwrapConn returns the connection of a gate that nc is, or that nc uses for TLS. It returns nil if there
+// unwrapConn returns the connection of a listener that nc is, or that nc uses for TLS. It returns nil if there
 // is none.
 func unwrapConn(nc net.Conn) *conn {
 	if t, ok := nc.(interface{ NetConn() net.Conn }); ok { // a *tls.Conn, or one that is embedded
@@ -303,8 +303,8 @@ func (g *Listener) RecordRejection(who string, err error) {
 	g.rejections.add(reasonIdentityDenied, who, err)
 }
 
-// Close ends the port and all unfinished handshakes. Connections that Accept has returned stay
-// open, but are no longer judged.
+// Close ends the port and all pending handshakes. Connections that Accept has returned stay
+// open, but are no longer checked.
 func (g *Listener) Close() error {
 	g.mu.Lock()
 	g.closed = true
@@ -322,13 +322,13 @@ func (g *Listener) Close() error {
 	return err
 }
 
-// Stats are the current figures of a gate.
+// Stats are the current counters of a listener.
 type Stats struct {
 	PendingHandshakes, Open int
 	Refused                 map[string]uint64 // since the start, by reason
 }
 
-// Stats returns the current figures.
+// Stats returns the current counters.
 func (g *Listener) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -30,12 +30,12 @@ import (
 
 const timeout = time.Minute
 
-// port is a gate that echoes what its clients send.
+// port is a listener that echoes what its clients send.
 type port struct {
 	*connlimit.Listener
 	t         *testing.T
 	authority *devca.Authority
-	bundle    *x509bundle.Set // what the gate trusts
+	bundle    *x509bundle.Set // what the listener trusts
 	log       *lines
 	changed   atomic.Pointer[chan struct{}]
 	busy      atomic.Bool // connections carry a request from their beginning, which never ends
@@ -186,7 +186,7 @@ func TestPendingHandshakesAreLimited(t *testing.T) {
 	}
 }
 
-// The address with the most unfinished handshakes loses its oldest one, although another address has
+// The address with the most pending handshakes loses its oldest one, although another address has
 // an older one.
 func TestOneAddressCannotStarveOthers(t *testing.T) {
 	t.Parallel()
@@ -256,7 +256,7 @@ func TestConnectionSlotsAreLimited(t *testing.T) {
 	}
 }
 
-// Requests that never end do not keep the places for one identity. But it loses none to another that has
+// Requests that never end do not keep the slots for one identity. But it loses none to another that has
 // as many.
 func TestBusyConnectionsCannotHoldAllSlots(t *testing.T) {
 	t.Parallel()

@@ -12,11 +12,11 @@ type rejectReason string
 
 const (
 	reasonAcceptFailed      rejectReason = "accept"    // the system could not accept it
-	reasonTooManyHandshakes rejectReason = "crowded"   // dropped: too many unfinished handshakes
+	reasonTooManyHandshakes rejectReason = "crowded"   // dropped: too many pending handshakes
 	reasonClientClosed      rejectReason = "left"      // the client ended it and had sent nothing, like a health check
 	reasonHandshakeFailed   rejectReason = "handshake" // the handshake failed
 	reasonIdentityDenied    rejectReason = "identity"  // the identity is proven, and not admitted
-	reasonNoSlot            rejectReason = "full"      // no place is left
+	reasonNoSlot            rejectReason = "full"      // no slot is left
 	reasonIdleEvicted       rejectReason = "idle"      // closed to make room for a new connection
 	reasonCertUntrusted     rejectReason = "trust"     // closed because its certificate is no longer trusted
 )

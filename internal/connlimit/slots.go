@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// connSlots holds open connections by identity. The mutex of the gate guards it.
+// connSlots holds open connections by identity. The mutex of the listener guards it.
 type connSlots struct {
 	Limits
 	anonymous  bool // holders are addresses, because clients have no identity
@@ -39,19 +39,19 @@ func (c *conn) activity(recent int64) activity {
 	return activityIdle
 }
 
-// acquire gives c a place. Another connection makes room for it if necessary:
+// acquire gives c a slot. Another connection makes room for it if necessary:
 //
-//   - If c's identity has no place left, the longest untouched one of its own that is not busy.
-//   - If no place is left at all, one of the identity with the most: an idle one, then a busy one if c's
-//     identity has fewer, then a fresh one. Requests that never end cannot keep the places.
-//   - Without identities, the longest untouched one of the address with the most. Honest requests are
-//     short there, so they end before their turn comes.
+//   - If c's identity has no slot left, the least recently active one of its own that is not busy.
+//   - If no slot is left at all, one of the identity with the most: an idle one, then a busy one if c's
+//     identity has fewer, then a fresh one. Requests that never end cannot keep the slots.
+//   - Without identities, the least recently active one of the address with the most. Honest requests are
+//     short there, so they end before they are evicted.
 //
-// take returns the connection that made room, which the caller must close. It returns false if there is
+// acquire returns the connection that made room, which the caller must close. It returns false if there is
 // none.
 func (p *connSlots) acquire(c *conn) (out *conn, ok bool) {
 	mine := p.byIdentity[c.identity]
-	recent := time.Now().Add(-recentActivityWindow).UnixNano() // one look at the clock for thousands of connections
+	recent := time.Now().Add(-recentActivityWindow).UnixNano() // one clock reading for thousands of connections
 	switch {
 	case p.anonymous && p.open >= p.Total:
 		out = p.evictionCandidate(recent, 0, activityIdle, activityBusy, activityRecent)
@@ -83,7 +83,7 @@ func (p *connSlots) acquire(c *conn) (out *conn, ok bool) {
 	return out, true
 }
 
-// evictionCandidate returns the connection of one of these uses that was longest untouched. It belongs to the identity with
+// evictionCandidate returns the connection of one of these uses that was least recently active. It belongs to the identity with
 // the most connections, among those that have such a one, and at least as many as least says.
 func (p *connSlots) evictionCandidate(recent int64, least int, of ...activity) (oldest *conn) {
 	for _, h := range p.byIdentity {

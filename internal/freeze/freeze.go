@@ -1,14 +1,14 @@
-// Package freeze notices that this process stood still. The process was stopped, its machine
+// Package freeze notices that this process was frozen. The process was stopped, its machine
 // was paused, or it got no processor time.
 //
-// After a standstill, requests in the sockets may be old. Their clients may have given up, and may
+// After a freeze, requests in the sockets may be old. Their clients may have given up, and may
 // have their answers from another server. The server cannot see a client's clock. So a server
-// counts standstills, and remembers the count for each connection that it accepts. It does not
+// counts freezes, and remembers the count for each connection that it accepts. It does not
 // handle requests on a connection with a lower count.
 //
 // A Detector reads both the monotonic clock and the wall clock, because either may stop with the
-// process. A step of the wall clock counts as a standstill. This only costs a refused request. When
-// both clocks stop, and are not corrected afterwards, the standstill is not noticed.
+// process. A step of the wall clock counts as a freeze. This only costs a refused request. When
+// both clocks stop, and are not corrected afterwards, the freeze is not noticed.
 package freeze
 
 import (
@@ -17,13 +17,13 @@ import (
 	"time"
 )
 
-// Threshold is the longest time without a tick that is not a standstill. It is shorter than clients
+// Threshold is the longest time without a tick that is not a freeze. It is shorter than clients
 // wait for an answer, and longer than a busy machine delays a process.
 const Threshold = 2 * time.Second
 
 const tickInterval = Threshold / 8
 
-// Detector counts standstills. Safe for concurrent use.
+// Detector counts freezes. Safe for concurrent use.
 type Detector struct {
 	now func() time.Time
 
@@ -42,7 +42,7 @@ func New(now func() time.Time) *Detector {
 }
 
 // Run reads the clocks regularly until ctx ends. Without it, a long time without requests would
-// look like a standstill.
+// look like a freeze.
 func (c *Detector) Run(ctx context.Context) {
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
@@ -56,7 +56,7 @@ func (c *Detector) Run(ctx context.Context) {
 	}
 }
 
-// Count returns the number of standstills. It includes a standstill that has just ended, because
+// Count returns the number of freezes. It includes a freeze that has just ended, because
 // the first call afterwards finds that the last reading is too old.
 func (c *Detector) Count() uint64 {
 	c.mu.Lock()

@@ -23,7 +23,7 @@ func TestCountDetectsPause(t *testing.T) {
 }
 
 // While a machine is suspended, its monotonic clock may stop. Then only the wall clock shows the
-// standstill.
+// freeze.
 func TestCountDetectsWallClockJump(t *testing.T) {
 	t.Parallel()
 	now := time.Now().Round(0)

@@ -43,7 +43,7 @@ type Options struct {
 // Cluster holds the authority and the processes of a cluster.
 type Cluster struct {
 	Authority *devca.Authority
-	// Plan sets Keepers and Peers.
+	// CreateProcesses sets Keepers and Peers.
 	Keepers, Peers []*process.Child
 
 	options Options

@@ -25,8 +25,8 @@ import (
 	"github.com/spike-ha/spike-ha/internal/measure"
 )
 
-// connLimits limits the connections. Clients have no identity, so each may have all places. A new
-// connection ends the longest untouched one of the address with the most.
+// connLimits limits the connections. Clients have no identity, so each may have all slots. A new
+// connection ends the least recently active one of the address with the most.
 var connLimits = connlimit.Limits{Total: 256, PerIdentity: 256}
 
 // Config says what a Server shows.

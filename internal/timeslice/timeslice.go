@@ -1,7 +1,7 @@
 // Package timeslice keeps requests with much work from delaying the others.
 //
-// Such a request is done in short steps. The steps of all these requests take turns, so together
-// they never need more than one processor. Other requests take no turns, and come in between.
+// Such a request is done in short time slices. The slices of all these requests run one at a time, so together
+// they never need more than one processor. Other requests need no slice, and run in between.
 package timeslice
 
 import (
@@ -13,23 +13,23 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// SliceDuration is about the longest time of one step.
+// SliceDuration is about the longest time of one slice.
 const SliceDuration = time.Millisecond
 
-// Scheduler gives turns to the steps of long requests. The zero value is ready, and safe for
+// Scheduler gives time slices to long requests. The zero value is ready, and safe for
 // concurrent use.
 type Scheduler struct{ locks KeyedMutex }
 
-// RunSlice runs one step when it is its turn. The step first waits for the other steps of the same
-// identity, who. Then it waits for one step of each other identity. So an identity with many long
-// requests takes no more turns than one with a single request.
+// RunSlice runs step in one time slice. The slice first waits for the other slices of the same
+// identity, who. Then it waits for one slice of each other identity. So an identity with many long
+// requests gets no more slices than one with a single request.
 //
 // The error has the code CodeOverloaded. It means that ctx ended first, or that too many wait.
 func (t *Scheduler) RunSlice(ctx context.Context, who string, step func()) error {
-	for _, line := range []string{"one " + who, "all"} {
-		leave, err := t.locks.Lock(ctx, line)
+	for _, key := range []string{"one " + who, "all"} {
+		unlock, err := t.locks.Lock(ctx, key)
 		if err == nil {
-			defer leave()
+			defer unlock()
 			err = ctx.Err()
 		}
 		if err != nil {
@@ -40,8 +40,8 @@ func (t *Scheduler) RunSlice(ctx context.Context, who string, step func()) error
 	return nil
 }
 
-// RunInSlices calls some until it returns false. The calls make up steps that take turns, so each of them
-// should be much shorter than a step.
+// RunInSlices calls some until it returns false. The calls are grouped into time slices, so each of them
+// should be much shorter than a slice.
 func (t *Scheduler) RunInSlices(ctx context.Context, who string, some func() (more bool)) error {
 	for more := true; more; {
 		err := t.RunSlice(ctx, who, func() {
@@ -56,7 +56,7 @@ func (t *Scheduler) RunInSlices(ctx context.Context, who string, some func() (mo
 	return nil
 }
 
-// KeyedMutex are named lines of waiting requests. In each line, one request at a time has its turn, in
+// KeyedMutex is a set of locks, one for each key. Requests get a lock in
 // the order of their arrival. The zero value is ready, and safe for concurrent use.
 type KeyedMutex struct {
 	mu    sync.Mutex // guards the map and the counts in it
@@ -64,16 +64,16 @@ type KeyedMutex struct {
 }
 
 type keyLock struct {
-	token chan struct{} // holds a token while no request has the turn
+	token chan struct{} // holds a token while no request holds the lock
 	users int
 }
 
-// maxWaiting is the largest number of requests in one line.
+// maxWaiting is the largest number of requests that hold or wait for one lock.
 const maxWaiting = 1024
 
-// Lock waits for the turn in one line. The caller must call leave afterwards. An error means that
+// Lock waits for the lock of one key. The caller must call unlock afterwards. An error means that
 // ctx ended first, or that too many wait.
-func (l *KeyedMutex) Lock(ctx context.Context, name string) (leave func(), err error) {
+func (l *KeyedMutex) Lock(ctx context.Context, name string) (unlock func(), err error) {
 	l.mu.Lock()
 	if l.byKey == nil {
 		l.byKey = map[string]*keyLock{}
@@ -106,22 +106,22 @@ func (l *KeyedMutex) Lock(ctx context.Context, name string) (leave func(), err e
 	}
 }
 
-// LockAll waits for the turn in several lines. It takes them in the order of their names, so that
+// LockAll waits for the locks of several keys. It takes them in the order of their names, so that
 // no two requests wait for each other.
-func (l *KeyedMutex) LockAll(ctx context.Context, names []string) (leave func(), err error) {
-	var entered []func()
-	leave = func() {
-		for _, f := range slices.Backward(entered) {
+func (l *KeyedMutex) LockAll(ctx context.Context, names []string) (unlock func(), err error) {
+	var unlocks []func()
+	unlock = func() {
+		for _, f := range slices.Backward(unlocks) {
 			f()
 		}
 	}
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
 		f, err := l.Lock(ctx, name)
 		if err != nil {
-			leave()
+			unlock()
 			return nil, err
 		}
-		entered = append(entered, f)
+		unlocks = append(unlocks, f)
 	}
-	return leave, nil
+	return unlock, nil
 }

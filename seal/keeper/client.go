@@ -39,7 +39,7 @@ type ClientOptions struct {
 
 // Client reaches one Keeper. It implements seal.Keeper.
 //
-// A Client stays within the Keeper's limit for requests: calls that come faster wait in line, or
+// A Client stays within the Keeper's limit for requests: calls that come faster are queued, or
 // fail if their deadline is too near. Without that, a script that checks the Keepers in a loop
 // would make them refuse this peer. The peer would report them as unreachable, and not refill them.
 type Client struct {
@@ -225,7 +225,7 @@ func (c *Client) post(ctx context.Context, route string, body []byte, out any) e
 var errClientQueueFull = errors.New("keeper: too many requests of this peer are queued for the Keeper; retry in a moment")
 
 // waitForRateLimit returns when the next request may be sent to route. It returns errClientQueueFull at once if the
-// line is too long for the deadline of ctx.
+// queue is too long for the deadline of ctx.
 func (c *Client) waitForRateLimit(ctx context.Context, route string) error {
 	switch err := c.limiters[route].Wait(ctx); {
 	case err == nil:

@@ -8,7 +8,7 @@ import (
 	"github.com/spike-ha/spike-ha/internal/rehearsal"
 )
 
-// MemberList lists the members of a cluster. Peers send it with each share and each settling, and the
+// MemberList lists the members of a cluster. Peers send it with each share and each activation, and the
 // Keeper gives that share to them only. A roster never applies to another share than its sender has a
 // right to. The zero MemberList stands for the sender alone.
 type MemberList struct {

@@ -17,7 +17,8 @@ import (
 	"github.com/spike-ha/spike-ha/seal/internal/locked"
 )
 
-// Routes, all with POST. The first two are SPIKE's.
+// Routes, all with POST. The first two are SPIKE's. The protocol says "settle" for Activate, and "holds" for
+// ListShares.
 const (
 	routeContribute = "/v1/store/contribute"
 	routeShard      = "/v1/store/shard"
@@ -150,7 +151,7 @@ func parsePlace(body []byte) (slot seal.ShareRef, share []byte, roster MemberLis
 	return slot, share, roster, nil
 }
 
-// parseActivate parses a request to settle a set. asOf is the log index of the state that shows the
+// parseActivate parses a request to activate a set. asOf is the log index of the state that shows the
 // set as committed; it is never 0.
 func parseActivate(body []byte) (slot seal.ShareRef, asOf uint64, roster MemberList, err error) {
 	if slot, _, err = parseShareRequest(body, activateFields); err != nil {
@@ -432,7 +433,7 @@ func encodePlaceRequest(slot seal.ShareRef, share []byte, roster MemberList) []b
 	return append(append(b, members...), '}')
 }
 
-// errorToCode returns the HTTP status and the code for an error of the vault.
+// errorToCode returns the HTTP status and the code for an error of the shareStore.
 func errorToCode(err error) (status int, code string) {
 	switch {
 	case errors.Is(err, seal.ErrNoShare):

@@ -242,7 +242,7 @@ func TestProveRequestIsStrict(t *testing.T) {
 	}
 }
 
-// A request to settle names a whole slot, a log index and a possible roster.
+// A request to activate names a whole slot, a log index and a possible roster.
 func TestSettleRequestIsStrict(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*shareRefJSON){

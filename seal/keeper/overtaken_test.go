@@ -13,7 +13,7 @@ import (
 // A refill waits for the slowest Keeper. A rekey that leaves out this Keeper does not, and may
 // overtake the refill. Then the refill uses the previous share set. It must not make Keepers drop
 // the shares of the new set. This also holds for Keepers that restarted, and for those where the
-// new set was never settled.
+// new set was never activated.
 func TestRefillOvertakenByARekey(t *testing.T) {
 	t.Parallel()
 	for what, restarted := range map[string]int{"nobody was settled": 0, "one restarted": 1, "two restarted": 2} {

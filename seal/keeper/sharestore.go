@@ -26,7 +26,7 @@ import (
 
 const (
 	shareSize = 32
-	// maxPendingShares bounds the sets that are held without being settled. Two initialisations may race.
+	// maxPendingShares bounds the sets that are held without being activated. Two initialisations may race.
 	// Then the loser may place its share after the winner has checked its own. That share must not
 	// evict the winner's.
 	maxPendingShares = 8
@@ -38,7 +38,7 @@ const (
 // storedShare is a stored share.
 type storedShare struct {
 	ref           seal.ShareRef
-	current       bool // the share is settled; at most one is
+	current       bool // the share is activated; at most one is
 	share         *locked.Buffer
 	members       MemberList // peers that may have this share
 	formerMembers []string   // members that a recovery left out while this share was here
@@ -67,11 +67,11 @@ func (h *storedShare) updateMembers(r MemberList) {
 //
 //   - It serves one cluster id: the configured one, or the first that places a share, until a
 //     restart.
-//   - A new share is pending. The current share stays until another one is settled. Settling drops
+//   - A new share is pending. The current share stays until another one is activated. Activation drops
 //     the previous current share, and all shares of lower incarnations.
-//   - A request is stale if its incarnation is lower than the settled one, or if its set was
+//   - A request is stale if its incarnation is lower than the activated one, or if its set was
 //     dropped.
-//   - A request to settle is also stale if it is based on an older state of the cluster than the
+//   - A request to activate is also stale if it is based on an older state of the cluster than the
 //     last one. The order in which sets arrive does not show which is newer, because a refill may
 //     place an older one later.
 //   - Each share has the roster that came with it, and only the peers in that roster get it or change
@@ -87,15 +87,15 @@ func (h *storedShare) updateMembers(r MemberList) {
 type shareStore struct {
 	mu          sync.Mutex
 	cluster     [16]byte // id of the served cluster; zero until the first share
-	incarnation uint64   // highest settled incarnation
-	// Highest log index with which the current share was settled; 0 if none was.
+	incarnation uint64   // highest activated incarnation
+	// Highest log index with which the current share was activated; 0 if none was.
 	asOf        uint64
 	shares      []*storedShare // oldest first
 	retired     [][16]byte
 	contributed *locked.Buffer // SPIKE's bare contribution; our routes never read it
 }
 
-// newShareStore returns an empty vault for one cluster. A zero id means the first cluster that places a
+// newShareStore returns an empty shareStore for one cluster. A zero id means the first cluster that places a
 // share.
 func newShareStore(cluster [16]byte) *shareStore { return &shareStore{cluster: cluster} }
 
@@ -114,7 +114,7 @@ func (v *shareStore) authorize(peer string, c seal.ClusterRef, set [16]byte) (*s
 	}
 }
 
-// isMember reports whether the peer is in the roster of the current share. While no share is settled,
+// isMember reports whether the peer is in the roster of the current share. While no share is activated,
 // it must be in the rosters of all shares. The caller holds mu.
 func (v *shareStore) isMember(peer string) bool {
 	if i := slices.IndexFunc(v.shares, func(h *storedShare) bool { return h.current }); i >= 0 {
@@ -290,7 +290,7 @@ func (v *shareStore) list() []HeldShare {
 // HeldShare describes a share that a Keeper has, without its bytes.
 type HeldShare struct {
 	seal.ShareRef
-	Current bool     // the share is settled
+	Current bool     // the share is activated
 	Members []string // ids of the peers in the share's roster; must not be changed
 }
 

@@ -17,13 +17,13 @@ import (
 type Backend struct {
 	snapshot.Bucket
 	Prefix string // empty, or segments joined by slashes
-	Name   string // location for people, different for each store
+	Name   string // location for people, different for each backend
 }
 
 // String returns the name.
 func (s Backend) String() string { return s.Name }
 
-// path returns the name in the store's bucket of the object with this name.
+// path returns the name in the backend's bucket of the object with this name.
 func (s Backend) path(name string) string {
 	if s.Prefix == "" {
 		return name
@@ -40,18 +40,18 @@ type trackedBackend struct {
 
 	mu            sync.Mutex   // guards the rest
 	fault         BackendFault // last failure
-	failing       bool         // the store has not worked since then
-	cooldownUntil time.Time    // the store rests until then; zero if it has worked since its last rest
+	failing       bool         // the backend has not worked since then
+	cooldownUntil time.Time    // the cooldown lasts until then; zero if it has worked since its last cooldown
 	stuckCalls    int          // calls that were given up, and have not returned
 }
 
-// maxStuckCalls bounds the calls that a store can hold forever. In a file system that hangs, each holds a
+// maxStuckCalls bounds the calls that a backend can hold forever. In a file system that hangs, each holds a
 // thread.
 const maxStuckCalls = 16
 
 var errTooSlow = fmt.Errorf("%w: the backend timed out, or is much slower than the others", snapshot.ErrUnavailable)
 
-// health reports whether the last call failed, and whether other stores should be asked first.
+// health reports whether the last call failed, and whether other backends should be asked first.
 func (s *trackedBackend) health() (failed, rests bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -77,7 +77,7 @@ func (s *trackedBackend) recordResult(err error) {
 	}
 }
 
-// startCooldown makes other stores be asked first for a while, although this one works.
+// startCooldown makes other backends be asked first for a while, although this one works.
 func (s *trackedBackend) startCooldown() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -102,7 +102,7 @@ func (s *trackedBackend) MarkCorrupt(name string, err error) {
 	s.recordFailure(err)
 }
 
-// backendCall is one call of the store. Its context ends when there is no progress for the time patience.
+// backendCall is one call of the backend. Its context ends when there is no progress for idleTimeout.
 type backendCall struct {
 	backend   *trackedBackend
 	ctx       context.Context
@@ -118,7 +118,7 @@ func (s *trackedBackend) beginCall(parent context.Context) *backendCall {
 	return c
 }
 
-// wait runs act until it returns or the context ends. It does not wait for a store that ignores the
+// wait runs act until it returns or the context ends. It does not wait for a backend that ignores the
 // end of its context.
 func (c *backendCall) wait(act func() error) error {
 	if err := c.parent.Err(); err != nil {
@@ -143,7 +143,7 @@ func (c *backendCall) wait(act func() error) error {
 	}
 }
 
-// hasTooManyStuckCalls reports whether the store holds so many calls that it gets no more.
+// hasTooManyStuckCalls reports whether the backend holds so many calls that it gets no more.
 func (s *trackedBackend) hasTooManyStuckCalls() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -164,10 +164,10 @@ func (s *trackedBackend) trackStuckCall(done <-chan struct{}) {
 	}()
 }
 
-// finish returns the error of a call with the name of the store, and remembers it.
+// finish returns the error of a call with the name of the backend, and remembers it.
 func (c *backendCall) finish(err error) error {
 	switch {
-	case c.parent.Err() != nil && err != nil: // says nothing about the store
+	case c.parent.Err() != nil && err != nil: // says nothing about the backend
 		return fmt.Errorf("%w: %w", snapshot.ErrUnavailable, c.parent.Err())
 	case c.ctx.Err() != nil && err != nil:
 		err = fmt.Errorf("%w: no response within %s", snapshot.ErrUnavailable, idleTimeout)
@@ -201,7 +201,7 @@ func (s *trackedBackend) create(ctx context.Context, name string, size int64, of
 	return err
 }
 
-// sharedBody is read by several stores at once, until it is closed. So no store reads it after the call of
+// sharedBody is read by several backends at once, until it is closed. So no backend reads it after the call of
 // Create for which it was given.
 type sharedBody struct {
 	mu     sync.Mutex // guards of; held while it is read
@@ -265,7 +265,7 @@ func (s *trackedBackend) Open(ctx context.Context, name string) (io.ReadCloser, 
 	return &idleTimeoutReader{o.ReadCloser, c}, o.Object, nil
 }
 
-// idleTimeoutReader reads an object. Each Read is given up after the time patience, if the store respects its
+// idleTimeoutReader reads an object. Each Read is given up after idleTimeout, if the backend respects its
 // context.
 type idleTimeoutReader struct {
 	io.ReadCloser
@@ -294,7 +294,7 @@ func (s *trackedBackend) Delete(ctx context.Context, name string) error {
 	return c.wait(func() error { return s.Bucket.Delete(c.ctx, s.path(name)) })
 }
 
-// checkExclusiveCreate is snapshot.ExclusiveCreator for the store.
+// checkExclusiveCreate is snapshot.ExclusiveCreator for the backend.
 func (s *trackedBackend) checkExclusiveCreate(ctx context.Context, prefix string) error {
 	c := s.beginCall(ctx)
 	defer c.cancel()

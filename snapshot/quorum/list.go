@@ -20,11 +20,11 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[snaps
 	return mergeLists(ctx, ready, b.readQuorum(), prefix, after)
 }
 
-// backendListing is the list of one store, while it is read.
+// backendListing is the list of one backend, while it is read.
 type backendListing struct {
 	from     *trackedBackend
 	next     chan listResult
-	returned chan struct{} // closed when the store has returned
+	returned chan struct{} // closed when the backend has returned
 	head     listResult    // next object of the list
 	hasHead  bool          // head is set
 	done     bool          // the list has ended
@@ -35,7 +35,7 @@ type listResult struct {
 	err error
 }
 
-// mergeLists lists the objects of all stores in the order of their names. needed is the number of stores
+// mergeLists lists the objects of all backends in the order of their names. needed is the number of backends
 // whose complete lists are necessary.
 func mergeLists(ctx context.Context, stores []*trackedBackend, needed int, prefix, after string) iter.Seq2[snapshot.Object, error] {
 	return func(yield func(snapshot.Object, error) bool) {
@@ -65,7 +65,7 @@ type listMerger struct {
 	progress chan struct{} // capacity 1; signals that a list has gone on
 }
 
-// start reads the list of a store in the background, until ctx ends.
+// start reads the list of a backend in the background, until ctx ends.
 func (m *listMerger) start(ctx context.Context, s *trackedBackend, prefix, after string) *backendListing {
 	l := &backendListing{from: s, next: make(chan listResult, 1000), returned: make(chan struct{})}
 	if s.hasTooManyStuckCalls() {

@@ -1,15 +1,15 @@
-// Package quorum is a snapshot.Bucket over several others, its stores. What it has acknowledged
+// Package quorum is a snapshot.Bucket over several others, its backends. What it has acknowledged
 // survives the loss of some of them.
 //
-// It assumes that each store is a correct Bucket, or fails, hangs, hides objects, or returns wrong
-// bytes. Bodies of one name are equally good, because an archive authenticates what it reads. With N stores and a
+// It assumes that each backend is a correct Bucket, or fails, hangs, hides objects, or returns wrong
+// bytes. Bodies of one name are equally good, because an archive authenticates what it reads. With N backends and a
 // quorum of W, it guarantees:
 //
-//   - After Create has returned nil or ErrExists, W stores have the object. So any N-W+1 stores know
+//   - After Create has returned nil or ErrExists, W backends have the object. So any N-W+1 backends know
 //     it, and List and Open need that many answers before they say that an object does not exist.
-//   - While N-W stores are down or hang, everything goes on. One that failed lately is asked last.
+//   - While N-W backends are down or hang, everything goes on. One that failed lately is asked last.
 //
-// A store that was late or down lacks objects, or has some that were deleted. snapshot.Archive.Repair
+// A backend that was late or down lacks objects, or has some that were deleted. snapshot.Archive.Repair
 // copies what is missing, and the next retention deletes the others again.
 package quorum
 
@@ -26,12 +26,12 @@ import (
 )
 
 const (
-	// idleTimeout is the time without any progress after which a store is given up.
+	// idleTimeout is the time without any progress after which a backend is given up.
 	idleTimeout = 10 * time.Second
-	// stragglerGrace is the time that a store gets when enough others have answered. To store an object, it
+	// stragglerGrace is the time that a backend gets when enough others have answered. To store an object, it
 	// also gets as much time as they took.
 	stragglerGrace = 2 * time.Second
-	// failureCooldown is the time for which a store that failed is asked last.
+	// failureCooldown is the time for which a backend that failed is asked last.
 	failureCooldown = 30 * time.Second
 )
 
@@ -65,11 +65,11 @@ func (b *Bucket) String() string {
 	return strings.Join(list, ",")
 }
 
-// readQuorum is the number of stores of which at least one has each acknowledged object.
+// readQuorum is the number of backends of which at least one has each acknowledged object.
 func (b *Bucket) readQuorum() int { return len(b.backends) - b.quorum + 1 }
 
-// backendsByHealth returns the stores that should be asked first, and those that failed lately. A store whose
-// rest is over is the last of the first, until it has worked once.
+// backendsByHealth returns the backends that should be asked first, and those that failed lately. A backend whose
+// cooldown is over is the last of the first, until it has worked once.
 func (b *Bucket) backendsByHealth() (ready, resting []*trackedBackend) {
 	var back []*trackedBackend
 	for _, s := range b.backends {
@@ -94,8 +94,8 @@ func (b *Bucket) Replicas() (list []snapshot.Replica) {
 	return list
 }
 
-// Create implements snapshot.Bucket. The first store that answers decides which of several callers
-// succeeds. Only if a store answers one caller and not another, both can.
+// Create implements snapshot.Bucket. The first backend that answers decides which of several callers
+// succeeds. Only if a backend answers one caller and not another, both can.
 func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.ReadSeeker) error {
 	if err := snapshot.CheckName(name); err != nil {
 		return err
@@ -135,9 +135,9 @@ func (b *Bucket) Create(ctx context.Context, name string, size int64, of io.Read
 type quorumWrite struct {
 	quorum  int
 	send    func(*trackedBackend) error
-	first   *trackedBackend // last store that was asked alone
+	first   *trackedBackend // last backend that was asked alone
 	took    time.Duration   // time that it took
-	copies  int             // stores that have the object
+	copies  int             // backends that have the object
 	existed bool            // the first of them had it before
 	failed  error           // errors of the others
 }
@@ -152,14 +152,14 @@ func (c *quorumWrite) record(err error) {
 	}
 }
 
-// backendResult is the outcome of a call of one store.
+// backendResult is the outcome of a call of one backend.
 type backendResult struct {
 	from *trackedBackend
 	err  error
 }
 
-// sendToAll sends the object to several stores at once. When a quorum has it, the others get a little more
-// time. The first store delays them all, so it rests if it was much slower.
+// sendToAll sends the object to several backends at once. When a quorum has it, the others get a little more
+// time. The first backend delays them all, so it gets a cooldown if it was much slower.
 func (c *quorumWrite) sendToAll(stores []*trackedBackend) {
 	answers := make(chan backendResult, len(stores))
 	began := time.Now()
@@ -221,7 +221,7 @@ func (b *Bucket) Open(ctx context.Context, name string) (io.ReadCloser, snapshot
 	return nil, snapshot.Object{}, failed
 }
 
-// Delete implements snapshot.Bucket. A store that is down keeps the object, so List still shows it
+// Delete implements snapshot.Bucket. A backend that is down keeps the object, so List still shows it
 // afterwards, and a later Delete removes it.
 func (b *Bucket) Delete(ctx context.Context, name string) error {
 	if err := snapshot.CheckName(name); err != nil {
@@ -245,7 +245,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 		case failing || errors.Is(a.err, snapshot.ErrUnavailable):
 			failed = joinErrors(failed, a.err)
 		default:
-			return a.err // a store that works keeps it
+			return a.err // a backend that works keeps it
 		}
 	}
 	if deleted < b.readQuorum() {
@@ -254,7 +254,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 	return nil
 }
 
-// CheckExclusiveCreate implements snapshot.ExclusiveCreator. A majority of the stores has to answer, and none may lack
+// CheckExclusiveCreate implements snapshot.ExclusiveCreator. A majority of the backends has to answer, and none may lack
 // conditional creates.
 func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error {
 	able := 0
@@ -275,7 +275,7 @@ func (b *Bucket) CheckExclusiveCreate(ctx context.Context, prefix string) error 
 	return nil
 }
 
-// BackendFault is the last failure of a store. The store may lack an object because of it.
+// BackendFault is the last failure of a backend. The backend may lack an object because of it.
 type BackendFault struct {
 	Backend string
 	First   time.Time // time of the first failure after a success
@@ -283,7 +283,7 @@ type BackendFault struct {
 	Err     error
 }
 
-// Faults returns the last failures of the stores that have had any.
+// Faults returns the last failures of the backends that have had any.
 func (b *Bucket) Faults() (list []BackendFault) {
 	for _, s := range b.backends {
 		if f := s.lastFault(); f.Err != nil {

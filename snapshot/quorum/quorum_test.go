@@ -20,7 +20,7 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/quorum"
 )
 
-// faulty is a store that does before each request what a test wants.
+// faulty is a backend that does before each request what a test wants.
 type faulty struct {
 	snapshot.Bucket
 	before func(ctx context.Context) error
@@ -57,7 +57,7 @@ func (f faulty) Delete(ctx context.Context, name string) error {
 	return f.Bucket.Delete(ctx, name)
 }
 
-// idleTimeout is the time without progress after which a store is given up.
+// idleTimeout is the time without progress after which a backend is given up.
 const idleTimeout = 10 * time.Second
 
 func dead(context.Context) error { return snapshot.ErrUnavailable }
@@ -141,7 +141,7 @@ func slow(context.Context) error {
 	return nil
 }
 
-// A store that hangs, or answers just in time, delays one call, and then no other until it was left
+// A backend that hangs, or answers just in time, delays one call, and then no other until it was left
 // alone for a while.
 func TestStalledBackendIsSkipped(t *testing.T) {
 	t.Parallel()
@@ -175,7 +175,7 @@ func TestStalledBackendIsSkipped(t *testing.T) {
 	}
 }
 
-// A store that hangs forever, and ignores the end of its context, holds a bounded number of calls.
+// A backend that hangs forever, and ignores the end of its context, holds a bounded number of calls.
 func TestStuckCallsAreBounded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -202,7 +202,7 @@ func TestStuckCallsAreBounded(t *testing.T) {
 	})
 }
 
-// The body belongs to the caller again after Create, also when a store that was late goes on.
+// The body belongs to the caller again after Create, also when a backend that was late goes on.
 func TestBodyAfterCreate(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -220,7 +220,7 @@ func TestBodyAfterCreate(t *testing.T) {
 	})
 }
 
-// ignorant is a store that ignores the end of its context, and reads the body when it may go on.
+// ignorant is a backend that ignores the end of its context, and reads the body when it may go on.
 type ignorant struct {
 	snapshot.Bucket
 	goOn chan struct{}

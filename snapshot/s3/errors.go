@@ -20,19 +20,19 @@ type deniedError struct{ code string }
 func (e deniedError) Error() string { return fmt.Sprintf("%v (%s)", snapshot.ErrForbidden, e.code) }
 func (e deniedError) Unwrap() error { return snapshot.ErrForbidden }
 
-// isAccessDenied reports whether the store knows the credentials but does not allow this request.
+// isAccessDenied reports whether the backend knows the credentials but does not allow this request.
 func isAccessDenied(err error) bool {
 	var d deniedError
 	return errors.As(err, &d) && (d.code == "AccessDenied" || d.code == "AllAccessDisabled" || d.code == "Forbidden")
 }
 
-// isObjectLockError reports whether the store refused because of an object lock and said so, as AWS does.
+// isObjectLockError reports whether the backend refused because of an object lock and said so, as AWS does.
 func isObjectLockError(err error) bool {
 	var api smithy.APIError
 	return errors.As(err, &api) && strings.Contains(strings.ToLower(api.ErrorMessage()), "object lock")
 }
 
-// isNotImplemented reports whether the store does not support the request.
+// isNotImplemented reports whether the backend does not support the request.
 func isNotImplemented(err error) bool {
 	var api smithy.APIError
 	var response *awshttp.ResponseError

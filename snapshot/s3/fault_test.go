@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/snapshot/s3"
 )
 
-// versions returns the number of versions that the store has of an object.
+// versions returns the number of versions that the backend has of an object.
 func versions(t testing.TB, s *s3server.Server, bucket, name string) (n int) {
 	t.Helper()
 	out, err := s.Client(t).ListObjectVersions(t.Context(), &awss3.ListObjectVersionsInput{Bucket: &bucket, Prefix: &name})
@@ -96,7 +96,7 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 			if got := versions(t, s, "archive", name); got != want {
 				t.Errorf("%d versions of the object, want %d", got, want)
 			}
-			p.SetRules() // when the store works again, the same call completes
+			p.SetRules() // when the backend works again, the same call completes
 			if err := put(t.Context(), b, name, "content"); err != nil && !errors.Is(err, snapshot.ErrExists) {
 				t.Error(err)
 			}

@@ -77,7 +77,7 @@ func TestSlowLeastPrivilege(t *testing.T) {
 		return snapshot.New(open(t, users[name].URL("archive")), "some/where", t.TempDir())
 	}
 
-	// The writer ships, and a second one continues from its end. This also works with a store
+	// The writer ships, and a second one continues from its end. This also works with a backend
 	// without conditional PUT.
 	log := &source{}
 	for n, options := range []string{"", "", "&conditional=false"} {

@@ -29,16 +29,16 @@ const (
 	Unknown   ProbeResult = "unknown"
 )
 
-// Capabilities describes the features of a store, and the rights of the credentials.
+// Capabilities describes the features of a backend, and the rights of the credentials.
 type Capabilities struct {
 	Create, Read, List, Delete ProbeResult
-	Conditional                ProbeResult // the store can refuse a second PUT of a name
+	Conditional                ProbeResult // the backend can refuse a second PUT of a name
 	ConsistentList             ProbeResult // a list shows new objects at once
 	Versioning                 ProbeResult
 	Lock                       ProbeResult   // new objects are locked by default
 	LockMode                   string        // COMPLIANCE or GOVERNANCE
 	LockFor                    time.Duration // a year counts as 365 days
-	ClockSkew                  time.Duration // difference of the store's clock from this machine's
+	ClockSkew                  time.Duration // difference of the backend's clock from this machine's
 	LeftoverObjects            []string      // objects of the probe that could not be deleted
 }
 
@@ -87,7 +87,7 @@ func (p *probe) toResult(ctx context.Context, err error) (ProbeResult, error) {
 	}
 }
 
-// put tries to store content. taken reports whether the store refused because the name exists.
+// put tries to store content. taken reports whether the backend refused because the name exists.
 func (p *probe) put(ctx context.Context, name, content string, conditional bool) (out *s3.PutObjectOutput, taken bool, err error) {
 	in := &s3.PutObjectInput{Bucket: &p.bucket.bucket, Key: aws.String(p.dir + name), Body: strings.NewReader(content)}
 	if conditional {
@@ -142,7 +142,7 @@ func (p *probe) checkConditionalPut(ctx context.Context) error {
 	if _, taken, err := p.put(ctx, "object", "a second content", true); taken {
 		results[concurrentPuts] = snapshot.ErrExists
 	} else if results[concurrentPuts] = err; err == nil {
-		won = concurrentPuts // the store ignores the condition
+		won = concurrentPuts // the backend ignores the condition
 	}
 	for _, err := range results[:concurrentPuts] {
 		switch {
@@ -193,7 +193,7 @@ func (p *probe) checkRead(ctx context.Context) error {
 func (p *probe) checkObjectLock(ctx context.Context) error {
 	out, err := p.bucket.client.GetObjectLockConfiguration(ctx, &s3.GetObjectLockConfigurationInput{Bucket: &p.bucket.bucket})
 	switch said := p.bucket.translateError(ctx, err); {
-	// The bucket has no lock configuration, or the store does not support locks.
+	// The bucket has no lock configuration, or the backend does not support locks.
 	case errors.Is(said, snapshot.ErrNotFound) || err != nil && isNotImplemented(err):
 		p.result.Lock = No
 		return nil

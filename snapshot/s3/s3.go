@@ -3,12 +3,12 @@
 // It assumes that an object of a single PUT appears completely or not at all, as S3 promises. Lists
 // may be stale.
 //
-// A name is never written twice. If the store supports conditional PUTs (If-None-Match), which
+// A name is never written twice. If the backend supports conditional PUTs (If-None-Match), which
 // Probe finds out, the package uses them. Otherwise it looks for the name first, and two concurrent
 // writers can both write. This does no harm, because writers of archives write the same content
 // under the same name.
 //
-// The package sends only the checksums that a store requires, because many stores other than AWS
+// The package sends only the checksums that a backend requires, because many stores other than AWS
 // refuse others. The SHA-256 of the body is part of the request's signature, and archives
 // authenticate themselves.
 package s3
@@ -41,14 +41,14 @@ import (
 // MaxObjectBytes is the size limit of a single PUT, in bytes.
 const MaxObjectBytes = 5 << 30
 
-// retryPolicy defines how long to retry requests to a store that fails.
+// retryPolicy defines how long to retry requests to a backend that fails.
 type retryPolicy struct {
 	attempts    int           // attempts for one request, and to continue reading one object
 	maxBackoff  time.Duration // longest pause between attempts
 	idleTimeout time.Duration // time without any traffic after which an attempt is abandoned
 }
 
-// defaultRetryPolicy is the default. The last attempt begins about 20 s after the first if the store refuses
+// defaultRetryPolicy is the default. The last attempt begins about 20 s after the first if the backend refuses
 // at once, and 3 minutes if it is silent.
 var defaultRetryPolicy = retryPolicy{attempts: 6, maxBackoff: 8 * time.Second, idleTimeout: 30 * time.Second}
 
@@ -57,7 +57,7 @@ type Bucket struct {
 	client           *s3.Client
 	bucket           string
 	url              string
-	noConditionalPut bool // the store has no conditional PUT
+	noConditionalPut bool // the backend has no conditional PUT
 	retry            retryPolicy
 }
 
@@ -66,11 +66,11 @@ var _ snapshot.Bucket = (*Bucket)(nil)
 // Open returns a Bucket for s3://BUCKET?option=…, without sending a request. All options are
 // optional:
 //
-//	endpoint=https://host:port   of a store that is not AWS
+//	endpoint=https://host:port   of a backend that is not AWS
 //	region=eu-central-1          else as the SDK finds it; us-east-1 for an endpoint
 //	path-style=true              the bucket's name in the path rather than in the host
 //	ca=/file                     certificates of authorities to trust besides the system's, in PEM
-//	conditional=false            the store has no conditional PUT
+//	conditional=false            the backend has no conditional PUT
 //	credentials=/file            credentials in the form of ~/.aws/credentials
 //	profile=name                 which of that file's, or of the SDK's shared files'; "default" with credentials
 //
@@ -289,7 +289,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 		if isObjectLockError(deleteErr) {
 			return snapshot.ErrRetained
 		}
-		// Other stores only say "access denied".
+		// Other backends only say "access denied".
 		r, lockErr := b.client.GetObjectRetention(ctx, &s3.GetObjectRetentionInput{Bucket: &b.bucket, Key: &name})
 		if lockErr == nil && r.Retention != nil && r.Retention.Mode != "" && aws.ToTime(r.Retention.RetainUntilDate).After(time.Now()) {
 			return fmt.Errorf("%w (%s until %s)", snapshot.ErrRetained, r.Retention.Mode, aws.ToTime(r.Retention.RetainUntilDate).Format(time.RFC3339))

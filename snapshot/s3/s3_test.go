@@ -41,7 +41,7 @@ func open(t testing.TB, address string) *s3.Bucket {
 	return b
 }
 
-// quick opens a bucket with short time limits, which suffice for a store on this machine.
+// quick opens a bucket with short time limits, which suffice for a backend on this machine.
 func quick(t testing.TB, address string) *s3.Bucket {
 	t.Helper()
 	b, err := s3.OpenQuick(t.Context(), parseURL(t, address), 5*time.Second)
@@ -203,7 +203,7 @@ func TestSlowLockedBucket(t *testing.T) {
 	if err := open(t, p.URL("locked")).Delete(t.Context(), "none"); !errors.Is(err, snapshot.ErrForbidden) {
 		t.Error(err)
 	}
-	// Other stores, like this one, hide the object and keep its version.
+	// Other backends, like this one, hide the object and keep its version.
 	if err := b.Delete(t.Context(), "kept"); err != nil {
 		t.Error(err)
 	}

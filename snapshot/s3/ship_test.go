@@ -24,7 +24,7 @@ func run(t testing.TB, sh *snapshot.Shipper, do func()) {
 	do()
 }
 
-// Under all faults of the store, successive shippers of two clusters archive both logs into one
+// Under all faults of the backend, successive shippers of two clusters archive both logs into one
 // bucket. A reader of one cluster gets nothing of the other.
 func TestSlowShippingUnderFaults(t *testing.T) {
 	t.Parallel()
@@ -69,7 +69,7 @@ func TestSlowShippingUnderFaults(t *testing.T) {
 	}
 }
 
-// If the store returns changed data, the archive notices it and names the object.
+// If the backend returns changed data, the archive notices it and names the object.
 func TestSlowLyingStore(t *testing.T) {
 	t.Parallel()
 	s := s3server.Start(t)

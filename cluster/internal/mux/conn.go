@@ -17,7 +17,7 @@ type Conn struct {
 	isRaft            bool // carries Raft's messages
 	isRequestResponse bool // dialled, and not for gRPC: each request waits for the answer to the previous one
 	maxAgeTimer       *time.Timer
-	stopCertWatch     func() // stops watching the other side's certificate; nil: the gate watches it
+	stopCertWatch     func() // stops watching the other side's certificate; nil: the listener watches it
 
 	once sync.Once
 	err  error
@@ -41,7 +41,7 @@ var errConnExpired = errors.New("the connection reached its maximum age; reconne
 // the alert.
 func (c *Conn) Close() error {
 	c.once.Do(func() {
-		c.mux.untrackConn(c) // waits until adopt has set the fields
+		c.mux.untrackConn(c) // waits until trackConn has set the fields
 		c.maxAgeTimer.Stop()
 		if c.stopCertWatch != nil {
 			c.stopCertWatch()

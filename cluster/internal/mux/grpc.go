@@ -25,7 +25,7 @@ import (
 const MaxMessageBytes = 8 << 20
 
 // Serve accepts connections until Close. check sees each call of another peer first, and service
-// answers it when check permits. answer answers the questions of other peers.
+// answers it when check permits. answer answers the queries of other peers.
 func (p *Mux) Serve(service peerpb.PeerServer, check grpc.UnaryServerInterceptor, answer func(from string, q readindex.Query) readindex.Response) {
 	p.handleQuery = answer
 	p.server = grpc.NewServer(
@@ -57,13 +57,13 @@ func CallerID(ctx context.Context) (string, error) {
 	return "", status.Error(codes.Unauthenticated, "no peer identity")
 }
 
-// Query asks the peer id a short question. ctx must have a deadline.
+// Query sends the peer id a short query. ctx must have a deadline.
 func (p *Mux) Query(ctx context.Context, id string, q readindex.Query) (readindex.Response, error) {
 	return p.queryClient.Query(ctx, id, q)
 }
 
-// grpcClients holds two gRPC connections per peer. One is for short questions. The other is for
-// messages that may be large, so that they do not delay a question. Safe for concurrent use.
+// grpcClients holds two gRPC connections per peer. One is for short queries. The other is for
+// messages that may be large, so that they do not delay a query. Safe for concurrent use.
 type grpcClients struct {
 	mu     sync.Mutex // guards the fields below
 	conns  map[clientKey]*grpc.ClientConn
@@ -75,7 +75,7 @@ type clientKey struct {
 	isBulk bool
 }
 
-// ControlConn returns the connection for short questions to the peer id. It dials at the first call.
+// ControlConn returns the connection for short queries to the peer id. It dials at the first call.
 func (p *Mux) ControlConn(id string) (*grpc.ClientConn, error) {
 	return p.grpcClient(clientKey{id: id})
 }

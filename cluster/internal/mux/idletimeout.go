@@ -16,7 +16,7 @@ import (
 type idleTimeoutConn struct {
 	net.Conn
 	idleTimeout time.Duration // longest time without progress; 0: no limit
-	unacked     int           // bytes in flight at the last look; -1: no look since a long write
+	unacked     int           // bytes in flight at the last check; -1: no check since a long write
 }
 
 // largeWriteBytes is larger than a heartbeat, so that the wait for the answer to a heartbeat is not
@@ -31,7 +31,7 @@ func (c *idleTimeoutConn) SetDeadline(t time.Time) error {
 	return c.Conn.SetDeadline(t)
 }
 
-// extendDeadline moves the deadline to the full patience from now.
+// extendDeadline moves the deadline to the full idle timeout from now.
 func (c *idleTimeoutConn) extendDeadline() {
 	if c.idleTimeout > 0 {
 		_ = c.Conn.SetDeadline(time.Now().Add(c.idleTimeout))
@@ -70,7 +70,7 @@ func (c *idleTimeoutConn) Read(b []byte) (int, error) {
 	}
 }
 
-// hasAckProgress reports whether the other side has acknowledged bytes since the last look. A successful
+// hasAckProgress reports whether the other side has acknowledged bytes since the last check. A successful
 // write does not show that, because a socket accepts megabytes at once and sends them as fast as
 // the link allows.
 func (c *idleTimeoutConn) hasAckProgress() bool {

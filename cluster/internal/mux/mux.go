@@ -1,14 +1,14 @@
 // Package mux has the one TCP port of a peer, and all its connections to other peers.
 //
 // Each connection begins with a handshake for mutual TLS 1.3. The certificate has the peer's id.
-// ALPN decides whether the connection carries Raft, gRPC calls or the short questions of package readindex.
+// ALPN decides whether the connection carries Raft, gRPC calls or the short queries of package readindex.
 // Raft's connections also begin with a hello that has the cluster's identity.
 //
 // The package assumes that Security proves ids, and that the Directory knows the members and their
 // addresses. It guarantees that a connection leads to the requested peer, and that it ends when that
 // peer is no longer trusted. A connection for Raft carries bytes only while the other side is a
-// member. Each call and each question is checked by its receiver. An address is only a place to look for a peer, and a wrong address does
-// no harm. Package gate keeps strangers from using up the port.
+// member. Each call and each query is checked by its receiver. An address is only a place to look for a peer, and a wrong address does
+// no harm. Package connlimit keeps unknown clients from using up the port.
 package mux
 
 import (
@@ -142,7 +142,7 @@ func (l userTimeoutListener) Accept() (net.Conn, error) {
 }
 
 // identifyPeer returns the peer that has opened a connection. It refuses unknown protocols, and Raft
-// from peers that are not members. Members have the reserved places, so others cannot keep them out.
+// from peers that are not members. Members have the reserved slots, so others cannot keep them out.
 func (p *Mux) identifyPeer(state tls.ConnectionState) (id string, reserved bool, err error) {
 	id, err = p.Security.PeerID(state)
 	if err != nil {
@@ -187,7 +187,7 @@ func (p *Mux) runAccept() {
 	}
 }
 
-// dispatchConn hands an accepted connection to Raft or to gRPC, or answers its questions.
+// dispatchConn hands an accepted connection to Raft or to gRPC, or answers its queries.
 func (p *Mux) dispatchConn(t *tls.Conn) {
 	id, err := p.Security.PeerID(t.ConnectionState())
 	if err != nil {

@@ -12,18 +12,18 @@ import (
 )
 
 const (
-	// maxIdleConns is the largest number of connections to a peer that wait for questions.
+	// maxIdleConns is the largest number of connections to a peer that wait for queries.
 	maxIdleConns = 4
 	// maxConcurrentDials is how many connections to a peer are made at once.
 	maxConcurrentDials = 2
-	// redialDelay is the pause after a failed dial. Questions in it fail at once.
+	// redialDelay is the pause after a failed dial. Queries in it fail at once.
 	redialDelay = 50 * time.Millisecond
-	// lateResponseGrace is how long after the end of its question an answer may still arrive. Then the connection
-	// is used again. On a link with long round trips, a new one would take longer than a question has.
+	// lateResponseGrace is how long after the end of its query an answer may still arrive. Then the connection
+	// is used again. On a link with long round trips, a new one would take longer than a query has.
 	lateResponseGrace = 5 * time.Second
 )
 
-// Client asks other peers. It dials in the background, so that a question with little time left does
+// Client asks other peers. It dials in the background, so that a query with little time left does
 // not end the dial. Safe for concurrent use.
 type Client struct {
 	dial   func(ctx context.Context, id string) (net.Conn, error)
@@ -61,7 +61,7 @@ func NewClient(dial func(ctx context.Context, id string) (net.Conn, error)) *Cli
 	return a
 }
 
-// Query asks the peer id. An answer that is a refusal is returned as an error, too. The question ends
+// Query asks the peer id. An answer that is a refusal is returned as an error, too. The query ends
 // at the deadline of ctx. A cancelled ctx ends it only while it waits for a connection.
 func (a *Client) Query(ctx context.Context, id string, q Query) (Response, error) {
 	deadline, _ := ctx.Deadline()
@@ -125,7 +125,7 @@ func (a *Client) poolFor(id string) *connPool {
 	return l
 }
 
-// getConn returns a connection that carries no question.
+// getConn returns a connection that carries no query.
 func (a *Client) getConn(ctx context.Context, id string, l *connPool) (net.Conn, error) {
 	select {
 	case c := <-l.idle:
@@ -181,7 +181,7 @@ func (a *Client) startDial(id string, l *connPool) (next *dialFailure, err error
 	return l.nextFailure, nil
 }
 
-// put puts a connection aside for the next question.
+// put puts a connection aside for the next query.
 func (l *connPool) put(c net.Conn) {
 	select {
 	case l.idle <- c:
@@ -190,7 +190,7 @@ func (l *connPool) put(c net.Conn) {
 	}
 }
 
-// Close ends all dials, and closes the connections that carry no question. Questions under way end with their
+// Close ends all dials, and closes the connections that carry no query. Queries under way end with their
 // deadline, or when their connections close.
 func (a *Client) Close() {
 	a.mu.Lock()

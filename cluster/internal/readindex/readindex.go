@@ -1,11 +1,11 @@
-// Package readindex carries the short questions between peers that each read depends on: in which term a
+// Package readindex carries the short queries between peers that each read depends on: in which term a
 // peer is, and which index a read has to wait for.
 //
-// A question and its answer have a fixed size. They travel on connections of their own, which carry
-// one question at a time. This costs a fraction of a gRPC call.
+// A query and its answer have a fixed size. They travel on connections of their own, which carry
+// one query at a time. This costs a fraction of a gRPC call.
 //
 // The package assumes that dial authenticates the peer that it connects to. It guarantees that an
-// answer belongs to its question: a connection is used again only when the whole answer has arrived.
+// answer belongs to its query: a connection is used again only when the whole answer has arrived.
 package readindex
 
 import (
@@ -18,27 +18,27 @@ import (
 	"time"
 )
 
-// QueryKind is what a question asks for.
+// QueryKind is what a query asks for.
 type QueryKind byte
 
-// Kinds of questions.
+// Kinds of queries.
 const (
 	QueryTerm      QueryKind = 1 // the term in which the peer is while it answers
 	QueryReadIndex QueryKind = 2 // the index that a read has to wait for; only the leader knows it
 )
 
-// Query is one question to a peer.
+// Query is one query to a peer.
 type Query struct {
 	Kind QueryKind
-	// Id and incarnation of the asker's cluster.
+	// Id and incarnation of the caller's cluster.
 	Cluster     [16]byte
 	Incarnation uint64
-	// Applied is the greatest index of a command that the asker has applied. It tells the leader that
-	// the asker lags.
+	// Applied is the greatest index of a command that the caller has applied. It tells the leader that
+	// the caller lags.
 	Applied uint64
 }
 
-// Rejection is the reason why a peer does not answer a question. It implements error.
+// Rejection is the reason why a peer does not answer a query. It implements error.
 type Rejection byte
 
 // Refusals.
@@ -47,7 +47,7 @@ const (
 	NotLeader                // the peer does not lead
 	NotReady                 // it does not run Raft, or has not committed an entry of its term
 	NoMajority               // no majority of the voters confirmed its term in time
-	ForeignCluster           // the asker is of another cluster or incarnation, or is not a member
+	ForeignCluster           // the caller is of another cluster or incarnation, or is not a member
 )
 
 func (r Rejection) Error() string {
@@ -64,18 +64,18 @@ func (r Rejection) Error() string {
 	return fmt.Sprintf("unknown rejection code %d", byte(r))
 }
 
-// Response is the answer to a question. When Rejection is set, the rest says nothing.
+// Response is the answer to a query. When Rejection is set, the rest says nothing.
 type Response struct {
 	Rejection Rejection
-	Index     uint64 // for a read to wait for; only in answers to Index
-	Term      uint64 // of the peer; this and the rest only in answers to Term
+	Index     uint64 // for a read to wait for; only in responses to QueryReadIndex
+	Term      uint64 // of the peer; this and the rest only in responses to QueryTerm
 	Applied   uint64 // greatest index of a command that the peer has applied
 	LastIndex uint64 // index of the newest entry of its log
 }
 
 // Sizes on the wire. Numbers are big endian.
 //
-//	question  kind(1) cluster(16) incarnation(8) applied(8)
+//	query  kind(1) cluster(16) incarnation(8) applied(8)
 //	answer    refusal(1) index(8) term(8) applied(8) last(8)
 const (
 	querySize    = 1 + 16 + 8 + 8
@@ -107,7 +107,7 @@ func decodeResponse(b [responseSize]byte) Response {
 	return Response{Rejection: Rejection(b[0]), Index: at(0), Term: at(1), Applied: at(2), LastIndex: at(3)}
 }
 
-// roundTrip asks one question. Deadline zero means none.
+// roundTrip sends one query. Deadline zero means none.
 func roundTrip(c net.Conn, deadline time.Time, q Query) (Response, error) {
 	question, answer := q.encode(), [responseSize]byte{}
 	if err := c.SetDeadline(deadline); err != nil {
@@ -124,7 +124,7 @@ func roundTrip(c net.Conn, deadline time.Time, q Query) (Response, error) {
 	return decodeResponse(answer), nil
 }
 
-// lateResponseError means that the answer to a question did not come in time. The connection can be used again
+// lateResponseError means that the answer to a query did not come in time. The connection can be used again
 // when the missing bytes have arrived.
 type lateResponseError struct {
 	missingBytes int
@@ -136,7 +136,7 @@ func (e *lateResponseError) Unwrap() error { return e.error }
 // writeTimeout ends a connection to a peer that takes no answers.
 const writeTimeout = time.Second
 
-// Serve answers the questions on a connection until one of the sides closes it.
+// Serve answers the queries on a connection until one of the sides closes it.
 func Serve(c net.Conn, answer func(Query) Response) {
 	defer c.Close()
 	var b [querySize]byte

@@ -41,7 +41,7 @@ func FuzzFrames(f *testing.F) {
 	})
 }
 
-// peer answers questions over pipes.
+// peer answers queries over pipes.
 type peer struct {
 	answer func(Query) Response
 	down   atomic.Bool
@@ -75,7 +75,7 @@ func (p *peer) restart() {
 	p.conns = nil
 }
 
-// asker returns an Client of one peer, and a question to it.
+// caller returns an Client of one peer, and a query to it.
 func asker(t *testing.T, p *peer) func(time.Duration, Query) (Response, error) {
 	a := NewClient(p.dial)
 	t.Cleanup(func() { a.Close(); p.restart(); p.wg.Wait() })
@@ -86,7 +86,7 @@ func asker(t *testing.T, p *peer) func(time.Duration, Query) (Response, error) {
 	}
 }
 
-// Each answer belongs to its question, although questions run at the same time, some end before
+// Each answer belongs to its query, although queries run at the same time, some end before
 // their answer, and the peer restarts.
 func TestResponsesMatchTheirQueries(t *testing.T) {
 	t.Parallel()
@@ -159,7 +159,7 @@ func TestClientReconnectsAfterPeerRestart(t *testing.T) {
 	testkit.Eventually(t, "it answers again", func() bool { _, err := question(time.Minute, someQuestion); return err == nil })
 }
 
-// A dial that fails, while another one succeeds, ends a question with an answer or with an error.
+// A dial that fails, while another one succeeds, ends a query with an answer or with an error.
 func TestOneOfTwoDialsFails(t *testing.T) {
 	t.Parallel()
 	for range 300 {
@@ -191,8 +191,8 @@ func TestOneOfTwoDialsFails(t *testing.T) {
 	}
 }
 
-// A question that ends before its answer does not cost the connection. On a link with long round trips, each
-// question would otherwise need a new one, and none would get an answer.
+// A query that ends before its answer does not cost the connection. On a link with long round trips, each
+// query would otherwise need a new one, and none would get an answer.
 func TestLateResponsesKeepTheConnection(t *testing.T) {
 	t.Parallel()
 	const late, times = 1, 20
@@ -211,7 +211,7 @@ func TestLateResponsesKeepTheConnection(t *testing.T) {
 		}
 		select {
 		case ended <- struct{}{}:
-		case <-time.After(10 * time.Millisecond): // the question ended before it had a connection
+		case <-time.After(10 * time.Millisecond): // the query ended before it had a connection
 		}
 		if a, err := question(time.Minute, Query{Kind: QueryReadIndex, Applied: 10 + i}); err != nil || a.Index != 10+i {
 			t.Fatal(a, err)

@@ -83,7 +83,7 @@ func (g *Guard) committed() uint64 {
 
 // checkDeletable returns an CommitConflictError when the library is about to delete committed entries at the end
 // of the log. At the front, it deletes only what a snapshot covers, and never the newest entry. An empty
-// log has nothing to delete, although the library may try: see cluster.diverges.
+// log has nothing to delete, although the library may try: see cluster.Node.checkLogAfterSnapshot.
 func (g *Guard) checkDeletable(lo, hi uint64) error {
 	last, err := g.data.Log.LastIndex()
 	committed := g.committed()

@@ -10,7 +10,7 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 )
 
-// statusInterval is the longest time between two looks at the state.
+// statusInterval is the longest time between two checks of the state.
 const statusInterval = 2 * time.Second
 
 // RunNotifier says that the process is up, and keeps its state and its watchdog up to date until ctx
