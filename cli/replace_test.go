@@ -21,10 +21,10 @@ func TestReplaceInheritsTheVote(t *testing.T) {
 		says       string
 		wantToVote bool
 	}{
-		{"a voter", true, false, memberReplacement{}, "gets a vote", true},
+		{"a voter", true, false, memberReplacement{}, "becomes a voter", true},
 		{"a learner", false, false, memberReplacement{}, "is removed", false},
 		{"a voter, by a learner", true, false, memberReplacement{voterDecided: true}, "is removed", false},
-		{"a learner, by a voter", false, false, memberReplacement{wantVoter: true, voterDecided: true}, "gets a vote", true},
+		{"a learner, by a voter", false, false, memberReplacement{wantVoter: true, voterDecided: true}, "becomes a voter", true},
 		{"one that lost its vote to the new one", false, true, memberReplacement{}, "is removed", true},
 	} {
 		server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
