@@ -29,7 +29,7 @@ type fakeIndex struct{ blob catalog.Blob }
 func (i fakeIndex) Blob(context.Context, catalog.BlobID) (catalog.Blob, error) { return i.blob, nil }
 func (fakeIndex) MarkForRepair(context.Context, catalog.Blob) error            { return nil }
 
-func TestBlobs(t *testing.T) {
+func TestSlowBlobs(t *testing.T) {
 	r, body := testkit.NewStorage(t, "de-1", "de-2", "ch-1", "us-1"), testkit.RandomBytes(5<<16+7)
 	to := blob.WriteTarget{Folder: blob.ObjectsFolder, Key: blob.NewKey(), Rule: placement.Rule{Class: placement.StorageClasses[0], Lock: "CH,DE"}}
 	write := func(t *testing.T) blob.WriteResult {
