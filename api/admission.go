@@ -2,199 +2,228 @@ package api
 
 import (
 	"context"
-	"net/http"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/spike-ha/spike-ha/api/types"
-	"github.com/spike-ha/spike-ha/internal/identity"
-	"github.com/spike-ha/spike-ha/secret"
 )
+
+// Class is a set of slots that the requests of some routes share.
+type Class int
+
+// The classes.
+const (
+	// ClassDefault is for short requests.
+	ClassDefault Class = iota
+	// ClassAdmin has the slots of operators, who must not wait behind the overload that they examine. Other callers of
+	// such a route get ClassDefault.
+	ClassAdmin
+	// ClassWatch is for long polls, which spend their time waiting.
+	ClassWatch
+	// ClassStream is for bodies of any length: see Exchange.Stream. Each stream holds some chunks of 64 KiB.
+	ClassStream
+
+	classCount
+)
+
+// classes has the name of each class in the metrics, and its limits. With 256 running requests, 200 concurrent writers
+// can fill the log's entries. One caller gets a quarter of the slots. Watches and streams never wait for a slot.
+var classes = [classCount]struct {
+	name   string
+	limits limits
+}{
+	ClassDefault: {"requests", limits{running: 256, runningPerCaller: 64, waiting: 2048, waitingPerCaller: 512, timeout: 2 * time.Second}},
+	ClassAdmin:   {"operators", limits{running: 128, runningPerCaller: 8, waiting: 64, waitingPerCaller: 16, timeout: 2 * time.Second}},
+	ClassWatch:   {"watches", limits{running: 1024, runningPerCaller: 256}},
+	ClassStream:  {"streams", limits{running: 64, runningPerCaller: 16}},
+}
+
+// admit waits for a slot for x.
+func (s *Server) admit(x *Exchange) error {
+	class, caller := x.route.Class, x.principal.Caller
+	if class == ClassAdmin && !caller.Role.IsOperator() {
+		class = ClassDefault
+	}
+	a := s.admissions[class]
+	if !a.acquire(x.Context(), caller.ID) {
+		a.rejected.Add(1)
+		return errOverloaded
+	}
+	x.slot = a
+	return nil
+}
 
 // admission runs a bounded number of requests at once, and makes the others wait. Without
 // bounds, a burst would overload the peer. One HTTP/2 connection carries many requests, and
-// each may hold a body and wait for a leader. A request has its place for the work alone, not while
-// it waits for its client: see traffic.
+// each may hold a body and wait for a leader. A request has its slot for the work alone, not while
+// it waits for its client: see memoryBudget.
 //
-// Each identity has its own line, and the lines are served in turn (fair queueing: Nagle, RFC
+// Each identity has its own queue, and the queues are served in turn (fair queueing: Nagle, RFC
 // 970). So an identity cannot keep out the others, however many requests it sends. A request
-// waits for at most one request of each other line, and then shares the peer with at most
-// limits.each of them.
+// waits for at most one request of each other queue, and then shares the peer with at most
+// limits.runningPerCaller of them.
 type admission struct {
 	limits limits
 
-	mu      sync.Mutex // guards the fields below, except refused
+	mu      sync.Mutex // guards the fields below, except rejected
 	running int
 	waiting int
-	callers map[string]*line // identities with requests running or waiting
-	turns   []*line          // lines with waiting requests, in the order of their turns
+	queues  map[string]*callerQueue // identities with requests running or waiting
+	backlog []*callerQueue          // queues with waiting requests, in round-robin order
 
-	refused atomic.Uint64 // number of requests refused so far, because too many ran or waited
+	rejected atomic.Uint64 // number of requests refused so far, because too many ran or waited
 }
 
 // limits are the bounds for the requests of one peer. A request that would exceed the bounds on
 // waiting is refused at once.
 type limits struct {
-	all, each       int // running requests: in all, and of one identity
-	waiting, ofEach int // waiting requests: in all, and of one identity
-	timeout         time.Duration
+	running, runningPerCaller int
+	waiting, waitingPerCaller int
+	timeout                   time.Duration // longest wait for a slot
 }
 
-// With 256 running requests, 200 concurrent writers can fill the log's entries. One identity
-// gets a quarter of the places. Requests of operators have separate places: an operator who
-// examines an overload must not wait behind it.
-var (
-	requestLimits  = limits{all: 256, each: 64, waiting: 2048, ofEach: 512, timeout: 2 * time.Second}
-	operatorLimits = limits{all: 128, each: 8, waiting: 64, ofEach: 16, timeout: 2 * time.Second}
-)
-
-var errOverloaded = secret.Errorf(secret.CodeOverloaded, "too many requests are under way; try again later or ask another peer")
-
-// line holds the requests of one identity.
-type line struct {
-	who     string
+// callerQueue holds the requests of one identity.
+type callerQueue struct {
+	caller  string
 	running int
-	tickets []*ticket
+	waiters []*waiter
 }
 
-// ticket is a waiting request. Its channel is closed when the request may run.
-type ticket struct{ granted chan struct{} }
+// waiter is a waiting request. Its channel is closed when the request may run.
+type waiter struct{ granted chan struct{} }
 
 func newAdmission(l limits) *admission {
-	return &admission{limits: l, callers: map[string]*line{}}
+	return &admission{limits: l, queues: map[string]*callerQueue{}}
 }
 
-// enter waits until the identity named who may run a request. It returns false if too many
-// requests wait, or if ctx ends first. After true, the caller must call leave when the request
+// acquire waits until a caller may run a request. It returns false if too many
+// requests wait, or if ctx ends first. After true, call release when the request
 // ends.
-func (a *admission) enter(ctx context.Context, who string) bool {
-	t, ok := a.request(who)
-	if t == nil {
+func (a *admission) acquire(ctx context.Context, caller string) bool {
+	w, ok := a.enqueue(caller)
+	if w == nil {
 		return ok
 	}
 	timer := time.NewTimer(a.limits.timeout)
 	defer timer.Stop()
 	select {
-	case <-t.granted:
+	case <-w.granted:
 		return true
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	return !a.withdraw(who, t) && a.keep(ctx, who)
+	return !a.cancelWait(caller, w) && a.keepLateGrant(ctx, caller)
 }
 
-// request admits a request (true), makes it wait (a ticket) or refuses it (false).
-func (a *admission) request(who string) (*ticket, bool) {
+// enqueue admits a request (true), makes it wait (a waiter) or refuses it (false).
+func (a *admission) enqueue(caller string) (*waiter, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	l := a.callers[who]
-	if l == nil {
-		l = &line{who: who}
+	q := a.queues[caller]
+	if q == nil {
+		q = &callerQueue{caller: caller}
 	}
 	switch {
-	case a.running < a.limits.all && l.running < a.limits.each:
+	case a.running < a.limits.running && q.running < a.limits.runningPerCaller:
 		// If this identity has waiting requests, it already runs as many as it may: see grant.
-		a.callers[who] = l
+		a.queues[caller] = q
 		a.running++
-		l.running++
+		q.running++
 		return nil, true
-	case len(l.tickets) >= a.limits.ofEach:
+	case len(q.waiters) >= a.limits.waitingPerCaller:
 		return nil, false
-	case a.waiting >= a.limits.waiting && len(l.tickets) >= a.limits.waiting/(len(a.turns)+1):
-		// A few identities may fill the line, but then others still get their part.
+	case a.waiting >= a.limits.waiting && len(q.waiters) >= a.limits.waiting/(len(a.backlog)+1):
+		// A few identities may fill the queue, but then others still get their part.
 		return nil, false
 	}
-	a.callers[who] = l
-	if len(l.tickets) == 0 {
-		a.turns = append(a.turns, l)
+	a.queues[caller] = q
+	if len(q.waiters) == 0 {
+		a.backlog = append(a.backlog, q)
 	}
-	t := &ticket{make(chan struct{})}
-	l.tickets = append(l.tickets, t)
+	w := &waiter{make(chan struct{})}
+	q.waiters = append(q.waiters, w)
 	a.waiting++
-	return t, true
+	return w, true
 }
 
-// withdraw removes t from its line. It returns false if t has just been granted.
-func (a *admission) withdraw(who string, t *ticket) bool {
+// cancelWait removes w from its queue. It returns false if w has just been granted.
+func (a *admission) cancelWait(caller string, w *waiter) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	l := a.callers[who]
-	if l == nil {
+	q := a.queues[caller]
+	if q == nil {
 		return false
 	}
-	for i, other := range l.tickets {
-		if other == t {
-			l.tickets = append(l.tickets[:i], l.tickets[i+1:]...)
+	for i, other := range q.waiters {
+		if other == w {
+			q.waiters = append(q.waiters[:i], q.waiters[i+1:]...)
 			a.waiting--
-			if len(l.tickets) == 0 {
-				a.forgetTurn(l)
+			if len(q.waiters) == 0 {
+				a.removeFromBacklog(q)
 			}
-			a.forget(l)
+			a.deleteIfIdle(q)
 			return true
 		}
 	}
 	return false
 }
 
-// keep decides whether a request uses a place that was granted at the last moment. If ctx has
-// ended, the place is returned.
-func (a *admission) keep(ctx context.Context, who string) bool {
+// keepLateGrant decides whether a request uses a slot that was granted at the last moment. If ctx has
+// ended, the slot is returned.
+func (a *admission) keepLateGrant(ctx context.Context, caller string) bool {
 	if ctx.Err() == nil {
 		return true
 	}
-	a.leave(who)
+	a.release(caller)
 	return false
 }
 
-// leave ends a running request, and gives its place to a waiting one.
-func (a *admission) leave(who string) {
+// release ends a running request, and gives its slot to a waiting one.
+func (a *admission) release(caller string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	l := a.callers[who]
+	q := a.queues[caller]
 	a.running--
-	l.running--
+	q.running--
 	a.grant()
-	a.forget(l)
+	a.deleteIfIdle(q)
 }
 
-// grant starts waiting requests, one from each line in turn. Afterwards either no place is
-// free, or each waiting line runs as many requests as it may.
+// grant starts waiting requests, one from each queue in turn. Afterwards either no slot is
+// free, or each waiting queue runs as many requests as it may.
 func (a *admission) grant() {
-	for skipped := 0; a.running < a.limits.all && skipped < len(a.turns); {
-		l := a.turns[0]
-		a.turns = a.turns[1:]
-		if l.running >= a.limits.each {
-			a.turns = append(a.turns, l)
+	for skipped := 0; a.running < a.limits.running && skipped < len(a.backlog); {
+		q := a.backlog[0]
+		a.backlog = a.backlog[1:]
+		if q.running >= a.limits.runningPerCaller {
+			a.backlog = append(a.backlog, q)
 			skipped++
 			continue
 		}
 		skipped = 0
-		t := l.tickets[0]
-		l.tickets = l.tickets[1:]
+		w := q.waiters[0]
+		q.waiters = q.waiters[1:]
 		a.waiting--
 		a.running++
-		l.running++
-		close(t.granted)
-		if len(l.tickets) > 0 {
-			a.turns = append(a.turns, l)
+		q.running++
+		close(w.granted)
+		if len(q.waiters) > 0 {
+			a.backlog = append(a.backlog, q)
 		}
 	}
 }
 
-func (a *admission) forgetTurn(l *line) {
-	for i, other := range a.turns {
-		if other == l {
-			a.turns = append(a.turns[:i], a.turns[i+1:]...)
+func (a *admission) removeFromBacklog(q *callerQueue) {
+	for i, other := range a.backlog {
+		if other == q {
+			a.backlog = append(a.backlog[:i], a.backlog[i+1:]...)
 			return
 		}
 	}
 }
 
-func (a *admission) forget(l *line) {
-	if l.running == 0 && len(l.tickets) == 0 {
-		delete(a.callers, l.who)
+func (a *admission) deleteIfIdle(q *callerQueue) {
+	if q.running == 0 && len(q.waiters) == 0 {
+		delete(a.queues, q.caller)
 	}
 }
 
@@ -203,50 +232,4 @@ func (a *admission) load() (running, waiting int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.running, a.waiting
-}
-
-// admit waits for a place for r, which the identity who has sent. If ok is true, the caller must
-// call leave when the request ends.
-func (s *Server) admit(r *http.Request, who string) (leave func(), ok bool) {
-	a := s.requests
-	switch {
-	case forOperators(r) && s.role(r).IsOperator():
-		a = s.operators
-	case r.URL.EscapedPath() == types.RouteSecretWatch:
-		a = s.watches.admission
-	case isStream(r):
-		a = s.streams
-	}
-	if ok = a.enter(r.Context(), who); !ok {
-		a.refused.Add(1)
-		return nil, false
-	}
-	return func() { a.leave(who) }, ok
-}
-
-// forOperators reports whether r is for a route of operators. These routes must answer even if
-// the others do not.
-func forOperators(r *http.Request) bool {
-	return strings.HasPrefix(r.URL.EscapedPath(), types.AdminRoutePrefix)
-}
-
-// role returns the role of the caller. A route of operators does not make an operator.
-func (s *Server) role(r *http.Request) secret.Role {
-	if r.TLS == nil {
-		return secret.RoleNone
-	}
-	id, err := identity.PeerID(*r.TLS)
-	if err != nil {
-		return secret.RoleNone
-	}
-	return s.cfg.Domains.ParseCaller(id.TrustDomain().Name(), id.Path()).Role
-}
-
-// caller returns the identity whose requests are counted. It comes from the certificate that
-// the handshake has verified.
-func caller(r *http.Request) string {
-	if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 || len(r.TLS.PeerCertificates[0].URIs) == 0 {
-		return ""
-	}
-	return r.TLS.PeerCertificates[0].URIs[0].String()
 }

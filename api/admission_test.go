@@ -13,38 +13,38 @@ import (
 
 // An identity with one request waits for at most one request of each other line, however long
 // that line is.
-func TestFairness(t *testing.T) {
+func TestCallersAreServedInTurn(t *testing.T) {
 	t.Parallel()
-	l := api.NewLine(2, 2, 100, 100)
+	l := api.NewAdmission(2, 2, 100, 100)
 	for range 52 {
-		if _, ok := l.Request("greedy"); !ok {
+		if _, ok := l.Enqueue("greedy"); !ok {
 			t.Fatal("refused")
 		}
 	}
-	modest, ok := l.Request("modest")
+	modest, ok := l.Enqueue("modest")
 	if !ok || modest == nil {
 		t.Fatal("there was no line")
 	}
-	l.Leave("greedy") // the place goes to the longest-waiting request
-	l.Leave("greedy")
+	l.Release("greedy") // the slot goes to the longest-waiting request
+	l.Release("greedy")
 	select {
 	case <-modest:
 	default:
-		t.Fatal("the second place went to who had one before")
+		t.Fatal("the second slot went to who had one before")
 	}
 	if running, waiting := l.Load(); running != 2 || waiting != 49 {
 		t.Fatalf("%d run, %d wait", running, waiting)
 	}
 }
 
-// For every sequence of requests, no bound is exceeded and no place stays free while a request
+// For every sequence of requests, no bound is exceeded and no slot stays free while a request
 // could use it. Each identity is served in its own order.
-func TestAdmission(t *testing.T) {
+func TestAdmissionKeepsItsLimits(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		all, each := rapid.IntRange(1, 5).Draw(t, "all"), rapid.IntRange(1, 3).Draw(t, "each")
 		most, ofEach := rapid.IntRange(0, 8).Draw(t, "waiting"), rapid.IntRange(0, 4).Draw(t, "of each")
-		l := api.NewLine(all, each, most, ofEach)
+		l := api.NewAdmission(all, each, most, ofEach)
 		running, lines := map[string]int{}, map[string][]<-chan struct{}{}
 		settle := func() {
 			for who, line := range lines {
@@ -71,25 +71,25 @@ func TestAdmission(t *testing.T) {
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			who := fmt.Sprint("caller ", rapid.IntRange(1, 4).Draw(t, "who"))
 			_, waiting := l.Load()
-			_, others := l.Lines()
+			_, others := l.Queues()
 			if running[who] > 0 && rapid.Bool().Draw(t, "leaves") {
 				running[who]--
-				if rapid.Bool().Draw(t, "at once") { // the place was granted to a request that is gone
+				if rapid.Bool().Draw(t, "at once") { // the slot was granted to a request that is gone
 					gone, cancel := context.WithCancel(context.Background())
 					cancel()
-					if l.Keep(gone, who) || !l.Keep(context.Background(), who) {
-						t.Fatal("the place of a request that is gone was kept, or that of another was not")
+					if l.KeepLateGrant(gone, who) || !l.KeepLateGrant(context.Background(), who) {
+						t.Fatal("the slot of a request that is gone was kept, or that of another was not")
 					}
 				} else {
-					l.Leave(who)
+					l.Release(who)
 				}
 			} else if n := len(lines[who]); n > 0 && rapid.Bool().Draw(t, "gives up") {
 				i := rapid.IntRange(0, n-1).Draw(t, "which")
-				if !l.GiveUp(who, lines[who][i]) || l.GiveUp(who, lines[who][i]) {
+				if !l.CancelWait(who, lines[who][i]) || l.CancelWait(who, lines[who][i]) {
 					t.Fatal("it cannot be given up, or twice")
 				}
 				lines[who] = slices.Delete(slices.Clone(lines[who]), i, i+1)
-			} else if granted, ok := l.Request(who); granted != nil {
+			} else if granted, ok := l.Enqueue(who); granted != nil {
 				lines[who] = append(lines[who], granted)
 			} else if ok {
 				running[who]++
@@ -113,7 +113,7 @@ func TestAdmission(t *testing.T) {
 					turns++
 				}
 			}
-			if k, n := l.Lines(); k != known || n != turns {
+			if k, n := l.Queues(); k != known || n != turns {
 				t.Fatalf("it knows %d identities, %d of which wait; there are %d and %d", k, n, known, turns)
 			}
 			for who, line := range lines {
@@ -122,7 +122,7 @@ func TestAdmission(t *testing.T) {
 					t.Fatalf("%d of %s wait", len(line), who)
 				}
 				if len(line) > 0 && running[who] < each && total < all {
-					t.Fatalf("%s waits beside a free place", who)
+					t.Fatalf("%s waits beside a free slot", who)
 				}
 			}
 			gotRunning, gotWaiting := l.Load()

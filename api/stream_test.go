@@ -20,6 +20,7 @@ import (
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/nodetest"
+	"github.com/spike-ha/spike-ha/internal/testutil/transcript"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -35,8 +36,8 @@ func random(n int) []byte {
 	return b
 }
 
-// whole reads a stream from the client to its end.
-func whole(answer io.ReadCloser, err error) ([]byte, error) {
+// readAndClose reads a stream from the client to its end.
+func readAndClose(answer io.ReadCloser, err error) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -46,7 +47,7 @@ func whole(answer io.ReadCloser, err error) ([]byte, error) {
 
 func encrypted(t *testing.T, c *client.Client, plain []byte) []byte {
 	t.Helper()
-	sealed, err := whole(c.EncryptStream(context.Background(), bytes.NewReader(plain)))
+	sealed, err := readAndClose(c.EncryptStream(context.Background(), bytes.NewReader(plain)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,14 +57,14 @@ func encrypted(t *testing.T, c *client.Client, plain []byte) []byte {
 // Streams of any length are restored correctly, through any peers, both protocols and both
 // roles that may use the cipher. An error that is found at once is reported like any other. A
 // later one aborts the answer.
-func TestStreams(t *testing.T) {
+func TestStreamsRoundTrip(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
-	one, other := c.Client(callers["lite"], 0), c.Client(nodetest.RolePath("superuser"), 1, 2)
+	one, other := c.Client(transcript.Callers["lite"], 0), c.Client(nodetest.RolePath("superuser"), 1, 2)
 	for _, n := range []int{0, 1, streamChunk, 5*streamChunk + 17, 4 << 20} {
 		plain := random(n)
-		got, err := whole(other.DecryptStream(ctx, iotest.HalfReader(bytes.NewReader(encrypted(t, one, plain)))))
+		got, err := readAndClose(other.DecryptStream(ctx, iotest.HalfReader(bytes.NewReader(encrypted(t, one, plain)))))
 		if err != nil || !bytes.Equal(got, plain) {
 			t.Errorf("%d bytes became %d, %v", n, len(got), err)
 		}
@@ -78,19 +79,19 @@ func TestStreams(t *testing.T) {
 	}
 	// These errors are found with the first chunk.
 	for about, body := range map[string][]byte{"nothing": nil, "text": []byte("not a stream at all"), "damaged": altered(streamHead + 100), "a header": sealed[:streamHead]} {
-		if _, err := whole(one.DecryptStream(ctx, bytes.NewReader(body))); secret.CodeOf(err) != secret.CodeDecryptFailed {
+		if _, err := readAndClose(one.DecryptStream(ctx, bytes.NewReader(body))); secret.CodeOf(err) != secret.CodeDecryptFailed {
 			t.Errorf("%s: %v", about, err)
 		}
 	}
 	// These errors are found later. The data received so far is only the first part, and the client
 	// knows that.
 	for about, body := range map[string][]byte{"damaged": altered(len(sealed) - 1), "cut": sealed[:len(sealed)-1], "cut between chunks": sealed[:streamHead+30*(streamChunk+16)], "more": append(bytes.Clone(sealed), 0)} {
-		got, err := whole(one.DecryptStream(ctx, bytes.NewReader(body)))
+		got, err := readAndClose(one.DecryptStream(ctx, bytes.NewReader(body)))
 		if secret.CodeOf(err) != secret.CodeUnavailable || !bytes.HasPrefix(plain, got) || len(got) == len(plain) {
 			t.Errorf("%s: %d bytes, %v", about, len(got), err)
 		}
 		for _, http2 := range []bool{false, true} {
-			response, err := httpClient(t, c, callers["lite"], http2).Post(c.Address(0)+types.RouteCipherDecrypt, octets, bytes.NewReader(body))
+			response, err := transcript.HTTPClient(t, c, transcript.Callers["lite"], http2).Post(c.Address(0)+types.RouteCipherDecrypt, octets, bytes.NewReader(body))
 			if err != nil {
 				continue // aborted before the client read the headers
 			}
@@ -110,7 +111,7 @@ func TestStreams(t *testing.T) {
 		}
 		request.Header.Set("Content-Type", octets)
 		go feed.Write(plain[:streamChunk+1])
-		response, err := httpClient(t, c, callers["lite"], http2).Do(request)
+		response, err := transcript.HTTPClient(t, c, transcript.Callers["lite"], http2).Do(request)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -139,7 +140,7 @@ func TestStreams(t *testing.T) {
 			t.Fatal(err)
 		}
 		request.Header.Set("Content-Type", q.kind)
-		response, err := httpClient(t, c, callers[q.caller], false).Do(request)
+		response, err := transcript.HTTPClient(t, c, transcript.Callers[q.caller], false).Do(request)
 		if err != nil {
 			t.Errorf("%s: %v", about, err)
 			continue
@@ -149,7 +150,7 @@ func TestStreams(t *testing.T) {
 			t.Errorf("%s: %s", about, response.Status)
 		}
 	}
-	if answer := http10(t, c.Address(0), c.IdentitySource(callers["lite"]).Client(nodetest.AllowAnyID)); !strings.Contains(answer, " 400 ") {
+	if answer := http10(t, c.Address(0), c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID)); !strings.Contains(answer, " 400 ") {
 		t.Errorf("HTTP/1.0: %s", answer)
 	}
 	// Each stream is recorded once, before its answer. Refusals are recorded too.
@@ -196,15 +197,15 @@ func records(t *testing.T, c *nodetest.Cluster, words ...string) (n int) {
 
 func exactly(text string) secret.Pattern { return secret.Pattern{Kind: secret.Exact, Text: text} }
 
-// underWay is a stream that has processed one chunk and waits for more.
-type underWay struct {
+// openStream is a stream that has processed one chunk and waits for more.
+type openStream struct {
 	feed   *io.PipeWriter
 	answer io.ReadCloser
 	done   chan struct{}
 	err    error // result, once done is closed
 }
 
-func begin(t *testing.T, c *client.Client) *underWay {
+func begin(t *testing.T, c *client.Client) *openStream {
 	t.Helper()
 	body, feed := io.Pipe()
 	go feed.Write(make([]byte, streamChunk+1))
@@ -215,7 +216,7 @@ func begin(t *testing.T, c *client.Client) *underWay {
 	if err != nil {
 		t.Fatal(err)
 	}
-	u := &underWay{feed: feed, answer: answer, done: make(chan struct{})}
+	u := &openStream{feed: feed, answer: answer, done: make(chan struct{})}
 	t.Cleanup(func() { feed.Close(); answer.Close() })
 	go func() {
 		_, u.err = io.Copy(io.Discard, answer)
@@ -224,8 +225,8 @@ func begin(t *testing.T, c *client.Client) *underWay {
 	return u
 }
 
-// broke feeds the stream until it breaks.
-func (u *underWay) broke(t *testing.T) {
+// wantAborted feeds the stream until it breaks.
+func (u *openStream) wantAborted(t *testing.T) {
 	t.Helper()
 	go func() {
 		for {
@@ -245,25 +246,25 @@ func (u *underWay) broke(t *testing.T) {
 }
 
 // A revocation or a seal ends streams that were allowed before.
-func TestStreamsEnd(t *testing.T) {
+func TestStreamsEndWithTheirRight(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
 	su := c.Client(nodetest.RolePath("superuser"))
-	if _, err := su.PutPolicy(ctx, types.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.TrustDomain + callers["web"]),
+	if _, err := su.PutPolicy(ctx, types.Policy{Name: "cipher", SPIFFEID: exactly("spiffe://" + nodetest.TrustDomain + transcript.Callers["web"]),
 		Path: exactly(string(secret.SystemCipher)), Permissions: []string{"execute"}}); err != nil {
 		t.Fatal(err)
 	}
-	var streams []*underWay
+	var streams []*openStream
 	for i := range 3 {
-		streams = append(streams, begin(t, c.Client(callers["web"], i)))
+		streams = append(streams, begin(t, c.Client(transcript.Callers["web"], i)))
 	}
-	kept := begin(t, c.Client(callers["lite"], 0))
+	kept := begin(t, c.Client(transcript.Callers["lite"], 0))
 	if _, err := su.DeletePolicy(ctx, "cipher"); err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range streams {
-		s.broke(t)
+		s.wantAborted(t)
 	}
 	if n := records(t, c, `"op":"cipher.encrypt"`, `"decision":"deny"`); n != 3 {
 		t.Errorf("%d of 3 ends on record", n)
@@ -274,17 +275,17 @@ func TestStreamsEnd(t *testing.T) {
 	if err := su.Seal(ctx, ""); err != nil {
 		t.Fatal(err)
 	}
-	kept.broke(t)
+	kept.wantAborted(t)
 }
 
-// Streams have separate places. A client that stops moving loses its place. A client that moves
+// Streams have separate slots. A client that stops moving loses its slot. A client that moves
 // a little in time keeps it, even for longer than the server's timeouts for other requests.
 func TestSlowStreamsAreBounded(t *testing.T) {
 	const timeout, others = 3 * time.Second, 300 * time.Millisecond
 	t.Cleanup(api.SetStreamDefaults(3, 2, timeout, others)) // not parallel: it changes shared defaults
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Peers: 1})
 	quick := func(caller string) *client.Client {
-		cl, err := client.New(client.Config{Addresses: []string{c.Address(0)}, TLS: c.IdentitySource(callers[caller]).Client(nodetest.AllowAnyID), Timeout: time.Second})
+		cl, err := client.New(client.Config{Addresses: []string{c.Address(0)}, TLS: c.IdentitySource(transcript.Callers[caller]).Client(nodetest.AllowAnyID), Timeout: time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -318,7 +319,7 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 	answer.Close()
 
 	first, second := begin(t, lite), begin(t, lite)
-	if _, err := whole(lite.EncryptStream(context.Background(), strings.NewReader("x"))); secret.CodeOf(err) != secret.CodeOverloaded {
+	if _, err := readAndClose(lite.EncryptStream(context.Background(), strings.NewReader("x"))); secret.CodeOf(err) != secret.CodeOverloaded {
 		// The running streams may already have been ended for inactivity.
 		select {
 		case <-first.done:
@@ -327,20 +328,20 @@ func TestSlowStreamsAreBounded(t *testing.T) {
 			t.Errorf("a third of one identity: %v", err)
 		}
 	}
-	if _, err := whole(su.EncryptStream(context.Background(), strings.NewReader("x"))); err != nil {
+	if _, err := readAndClose(su.EncryptStream(context.Background(), strings.NewReader("x"))); err != nil {
 		t.Errorf("another identity: %v", err)
 	}
-	for _, s := range []*underWay{first, second} { // both are inactive now
+	for _, s := range []*openStream{first, second} { // both are inactive now
 		select {
 		case <-s.done:
 			if s.err == nil {
-				t.Error("one that stood still ended well")
+				t.Error("one that stood pauses ended well")
 			}
 		case <-time.After(nodetest.Timeout):
-			t.Fatal("one that stands still keeps its place")
+			t.Fatal("one that stands pauses keeps its slot")
 		}
 	}
-	if _, err := whole(lite.EncryptStream(context.Background(), strings.NewReader("x"))); err != nil {
+	if _, err := readAndClose(lite.EncryptStream(context.Background(), strings.NewReader("x"))); err != nil {
 		t.Errorf("afterwards: %v", err)
 	}
 }
@@ -355,13 +356,13 @@ func TestStreamsGoToAnotherPeer(t *testing.T) {
 	}
 	c.Stop(1)
 	plain := random(3 * streamChunk)
-	cl := c.Client(callers["lite"], 0, 1, 2)
-	got, err := whole(cl.DecryptStream(context.Background(), bytes.NewReader(encrypted(t, cl, plain))))
+	cl := c.Client(transcript.Callers["lite"], 0, 1, 2)
+	got, err := readAndClose(cl.DecryptStream(context.Background(), bytes.NewReader(encrypted(t, cl, plain))))
 	if err != nil || !bytes.Equal(got, plain) {
 		t.Errorf("%d bytes, %v", len(got), err)
 	}
 	lost := errors.New("the disk is gone")
-	if _, err := whole(cl.EncryptStream(context.Background(), io.MultiReader(bytes.NewReader(plain), iotest.ErrReader(lost)))); err == nil {
+	if _, err := readAndClose(cl.EncryptStream(context.Background(), io.MultiReader(bytes.NewReader(plain), iotest.ErrReader(lost)))); err == nil {
 		t.Error("an input that failed gave a whole stream")
 	}
 }
@@ -372,15 +373,15 @@ func TestSlowStreamsOutlastDraining(t *testing.T) {
 	c := nodetest.NewBootstrapped(t, nodetest.Options{})
 	ctx := context.Background()
 	drained := (c.WaitLeader() + 1) % 3
-	s := begin(t, c.Client(callers["lite"], drained))
+	s := begin(t, c.Client(transcript.Callers["lite"], drained))
 	c.Node(drained).SetDraining(true)
-	impatient, err := client.New(client.Config{Addresses: []string{c.Address(drained)}, TLS: c.IdentitySource(callers["lite"]).Client(nodetest.AllowAnyID), Timeout: time.Second})
+	impatient, err := client.New(client.Config{Addresses: []string{c.Address(drained)}, TLS: c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID), Timeout: time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
 	nodetest.Eventually(t, "the drained peer refuses new streams", func() error {
 		var refused *secret.Error
-		_, err := whole(impatient.EncryptStream(ctx, strings.NewReader("x")))
+		_, err := readAndClose(impatient.EncryptStream(ctx, strings.NewReader("x")))
 		if !errors.As(err, &refused) || refused.Reason != types.ReasonDraining {
 			return fmt.Errorf("it answered: %w", err)
 		}
@@ -412,12 +413,12 @@ func TestStreamsLeaveAPeerThatHangs(t *testing.T) {
 		got <- string(all)
 	}()
 	t.Cleanup(func() { l.Close() })
-	cl, err := client.New(client.Config{Addresses: []string{"https://" + l.Addr().String(), c.Address(0)}, TLS: c.IdentitySource(callers["lite"]).Client(nodetest.AllowAnyID),
+	cl, err := client.New(client.Config{Addresses: []string{"https://" + l.Addr().String(), c.Address(0)}, TLS: c.IdentitySource(transcript.Callers["lite"]).Client(nodetest.AllowAnyID),
 		AttemptTimeout: 3 * time.Second, Timeout: nodetest.Timeout})
 	if err != nil {
 		t.Fatal(err)
 	}
-	sealed, err := whole(cl.EncryptStream(context.Background(), strings.NewReader("CANARY")))
+	sealed, err := readAndClose(cl.EncryptStream(context.Background(), strings.NewReader("CANARY")))
 	if err != nil || len(sealed) != streamHead+6+16 {
 		t.Fatalf("%d bytes, %v", len(sealed), err)
 	}

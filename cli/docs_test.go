@@ -308,7 +308,7 @@ func TestHTTPReference(t *testing.T) {
 		t.Fatal(err)
 	}
 	for file, pattern := range map[string]string{
-		"../api/types/*.go":    `Route\w+ += "(/v1/[a-z/]+[a-z])"`,
+		"../api/types/*.go":    `\bRoute\w+ += "(/v1/[a-z/]+[a-z])"`,
 		"../secret/error.go":   `Code\w+ +Code += "(\w+)"`,
 		"../api/types/http.go": `Header\w+ += "([\w-]+)"`,
 	} {

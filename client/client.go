@@ -1,10 +1,10 @@
-// Package client is the Go client of SPIKE HA, and has the types of its native API.
+// Package client is the Go client of SPIKE HA. Call Dial to connect. Package types has the requests and responses.
 //
 // A Client knows several peers. Every peer can answer every request, so if one fails, the
 // Client asks the next. It also retries while the cluster elects a leader. Retries are safe:
 // all attempts of a change carry one write id, and the cluster applies each id once.
 //
-// The client needs a SPIFFE identity (package identity). It guarantees:
+// A Client guarantees:
 //
 //   - An error with the code secret.CodeUnavailable means "certainly not done".
 //   - A refused change ("not found", "conflict", "denied", …) is never made later.
@@ -31,7 +31,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/wait"
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -39,8 +42,7 @@ import (
 type Config struct {
 	// Addresses are the peers' API addresses: https://host:port, or host:port.
 	Addresses []string
-	// TLS is the configuration that presents the client's SVID and admits only Nexus peers: see
-	// identity.Source.Client.
+	// TLS is the configuration that presents the client's SVID, and accepts only Nexus peers.
 	TLS *tls.Config
 	// AttemptTimeout is the longest time for one attempt at one peer; 0 means 7 s. That is a little longer
 	// than a peer needs at most to report a failure.
@@ -48,7 +50,7 @@ type Config struct {
 	// Timeout is the longest time for all attempts of a call whose context has no deadline. 0
 	// means 30 s.
 	Timeout time.Duration
-	// IndexReads selects reads of level "index". They are at least as new as every earlier answer
+	// IndexReads selects reads of level "index". They are at least as new as every earlier response
 	// to this Client, and the peer asks no others. The cluster's setting index_reads must allow
 	// them.
 	IndexReads bool
@@ -62,15 +64,19 @@ type Client struct {
 	// preferred is the peer to ask first: the last one that answered, or the next if that one no
 	// longer serves.
 	preferred atomic.Uint32
-	// highestIndex is the highest index in any answer. Write ids contain it.
+	// highestIndex is the highest index in any response. Write ids contain it.
 	highestIndex atomic.Uint64
 	session      session
+	// identity is the connection to the Workload API that Dial has opened, or nil.
+	identity io.Closer
 }
 
-// New returns a Client. It connects at its first request.
+// New returns a Client for a caller that has its own TLS configuration. Most programs use Dial. The first request
+// connects to a peer.
 func New(cfg Config) (*Client, error) {
-	if len(cfg.Addresses) == 0 {
-		return nil, secret.Invalid("addresses", "no peer is named; set SPIKE_NEXUS_API_URL or --address")
+	peers, err := parseAddresses(cfg.Addresses)
+	if err != nil {
+		return nil, err
 	}
 	if cfg.AttemptTimeout <= 0 {
 		cfg.AttemptTimeout = 7 * time.Second
@@ -78,14 +84,7 @@ func New(cfg Config) (*Client, error) {
 	if cfg.Timeout <= 0 {
 		cfg.Timeout = 30 * time.Second
 	}
-	c := &Client{cfg: cfg}
-	for _, a := range cfg.Addresses {
-		peer, err := ParseAddress(a)
-		if err != nil {
-			return nil, err
-		}
-		c.peers = append(c.peers, peer)
-	}
+	c := &Client{cfg: cfg, peers: peers}
 	c.http = &http.Client{
 		Transport: &http.Transport{
 			TLSClientConfig:     cfg.TLS,
@@ -102,6 +101,19 @@ func New(cfg Config) (*Client, error) {
 	return c, nil
 }
 
+func parseAddresses(addresses []string) (peers []string, err error) {
+	if len(addresses) == 0 {
+		return nil, secret.Invalid("addresses", "no peer address is configured; set SPIKE_NEXUS_API_URLS")
+	}
+	peers = make([]string, len(addresses))
+	for i, address := range addresses {
+		if peers[i], err = ParseAddress(address); err != nil {
+			return nil, err
+		}
+	}
+	return peers, nil
+}
+
 // ParseAddress checks a peer's address and returns it as https://host:port.
 func ParseAddress(s string) (string, error) {
 	if _, _, err := net.SplitHostPort(s); err == nil && !strings.Contains(s, "/") {
@@ -113,18 +125,23 @@ func ParseAddress(s string) (string, error) {
 	}
 	if err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil ||
 		(u.Path != "" && u.Path != "/") || u.RawQuery != "" || u.Fragment != "" {
-		return "", secret.Invalid("address", "a peer's address is written https://host:port")
+		return "", secret.Invalid("address", "a peer address must have the form https://host:port")
 	}
 	return "https://" + u.Host, nil
 }
 
-// Close closes idle connections.
-func (c *Client) Close() { c.http.CloseIdleConnections() }
+// Close closes idle connections, and the connection to the Workload API that Dial has opened.
+func (c *Client) Close() {
+	c.http.CloseIdleConnections()
+	if c.identity != nil {
+		c.identity.Close()
+	}
+}
 
 // Peers returns the addresses of the peers.
 func (c *Client) Peers() []string { return c.peers }
 
-// postIdempotent sends a change that needs no write id, because it may be repeated; see calls for maybe.
+// postIdempotent sends a change that needs no write id, because it may be repeated; see doWithRetry for maybeApplied.
 func (c *Client) postIdempotent(ctx context.Context, route string, request any) (maybeApplied bool, err error) {
 	body, err := secret.EncodeJSON(request)
 	if err != nil {
@@ -172,36 +189,36 @@ func (c *Client) withDefaultTimeout(ctx context.Context) (context.Context, conte
 
 // fetchIndex asks the peers until one has returned a published index.
 func (c *Client) fetchIndex(ctx context.Context) error {
-	for try := 0; ; try++ {
+	for try, retries := 0, c.newRetrier(); ; try++ {
 		peer := c.peers[try%len(c.peers)]
 		_, _, err := c.attempt(ctx, peer, http.MethodGet, types.RouteHealth, nil, "")
 		if c.highestIndex.Load() > 0 {
 			return nil
 		}
 		if err == nil {
-			err = secret.Errorf(secret.CodeSealed, "no peer that was asked is unsealed")
+			err = secret.Errorf(secret.CodeSealed, "every peer that responded is sealed")
 		}
-		if !waitBeforeRetry(ctx, try, len(c.peers)) {
+		if !retries.wait(ctx) {
 			return unavailableError(err)
 		}
 	}
 }
 
-// do tries the peers in turn until one gives a final answer.
+// do tries the peers in turn until one gives a final response.
 func (c *Client) do(ctx context.Context, method, route string, body []byte, response any, writeID string) error {
 	_, err := c.doWithRetry(ctx, method, route, body, response, writeID, writeID != "")
 	return err
 }
 
 // doWithRetry sends a request to one peer after another, until one answers or the time is up. changes says
-// whether the request can change something. maybe reports whether it may have done so in an attempt
+// whether the request can change something. maybeApplied reports whether it may have done so in an attempt
 // whose outcome is unknown.
 func (c *Client) doWithRetry(ctx context.Context, method, route string, body []byte, response any, writeID string, changes bool) (maybeApplied bool, _ error) {
 	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
 	var peerErr, transportErr error // last error of a peer, and last error of an attempt: both say more than a timeout
 	first := int(c.preferred.Load())
-	for try := 0; ; try++ {
+	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (first + try) % len(c.peers)
 		mark := ""
 		if maybeApplied && writeID != "" {
@@ -215,7 +232,7 @@ func (c *Client) doWithRetry(ctx context.Context, method, route string, body []b
 			if json.Unmarshal(got, response) == nil {
 				return maybeApplied, nil
 			}
-			err := secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+			err := secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
 			if changes { // the change was probably made
 				return true, outcomeUnknownError(err)
 			}
@@ -243,7 +260,7 @@ func (c *Client) doWithRetry(ctx context.Context, method, route string, body []b
 			if maybeApplied {
 				return true, outcomeUnknownError(err)
 			}
-			writeID = c.newWriteID() // the answer contained a newer index
+			writeID = c.newWriteID() // the response contained a newer index
 		default:
 			if writeID == "" {
 				return maybeApplied, err
@@ -256,7 +273,7 @@ func (c *Client) doWithRetry(ctx context.Context, method, route string, body []b
 		if !errors.Is(ctx.Err(), context.Canceled) { // the next call must not begin with a peer that does not serve
 			c.preferred.CompareAndSwap(uint32(at), uint32((at+1)%len(c.peers)))
 		}
-		if !waitBeforeRetry(ctx, try, len(c.peers)) {
+		if !retries.wait(ctx) {
 			err = cmp.Or(peerErr, transportErr, err)
 			if maybeApplied {
 				return true, outcomeUnknownError(err)
@@ -266,7 +283,7 @@ func (c *Client) doWithRetry(ctx context.Context, method, route string, body []b
 	}
 }
 
-// minAttemptTimeout is the least time that a peer gets for an answer, if the caller has that much. The
+// minAttemptTimeout is the least time that a peer gets for a response, if the caller has that much. The
 // status of a cluster with a dead peer takes a second.
 const minAttemptTimeout = 2 * time.Second
 
@@ -274,22 +291,32 @@ const minAttemptTimeout = 2 * time.Second
 // answer would put the outcome in doubt again.
 const minRemainingTime = 500 * time.Millisecond
 
-// waitBeforeRetry waits between attempts. It does not wait before every peer was asked once. Then the
-// waits grow up to 400 ms. It returns false if there is no time for another attempt.
-func waitBeforeRetry(ctx context.Context, try, peers int) bool {
-	wait := time.Duration(0)
-	if try+1 >= peers {
-		wait = time.Duration(25<<min(try+1-peers, 4)) * time.Millisecond
+// retrier paces the attempts of one call. It does not wait before every peer was tried once. Then the waits grow from
+// about 25 ms to about 400 ms.
+type retrier struct {
+	untried int // peers
+	backoff backoff.ExponentialBackOff
+}
+
+func (c *Client) newRetrier() *retrier {
+	return &retrier{untried: len(c.peers), backoff: backoff.ExponentialBackOff{
+		InitialInterval:     25 * time.Millisecond,
+		MaxInterval:         400 * time.Millisecond,
+		Multiplier:          2,
+		RandomizationFactor: 0.2,
+	}}
+}
+
+// wait waits after a failed attempt. It returns false if there is no time for another one.
+func (r *retrier) wait(ctx context.Context) bool {
+	var delay time.Duration
+	if r.untried--; r.untried <= 0 {
+		delay = r.backoff.NextBackOff()
 	}
-	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait+minRemainingTime {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < delay+minRemainingTime {
 		return false
 	}
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(wait):
-		return ctx.Err() == nil
-	}
+	return wait.Sleep(ctx, delay) && ctx.Err() == nil
 }
 
 // serverTimeout returns how long a peer may work on a request before deadline. The rest is for its
@@ -326,7 +353,7 @@ func (c *Client) attemptWithTimeout(ctx context.Context, limit time.Duration, pe
 	return status, response, err
 }
 
-// roundTrip sends one request and reads its answer.
+// roundTrip sends one request and reads its response.
 func (c *Client) roundTrip(ctx context.Context, peer, method, route string, body []byte, writeID string) (status int, data []byte, err error) {
 	var sent atomic.Bool // may have been sent; false without a connection
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})

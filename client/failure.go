@@ -16,7 +16,7 @@ const ReasonNoSuchHost = "no_such_host"
 // errNotSent marks attempts that ended before anything was sent.
 var errNotSent = errors.New("no connection")
 
-// responseError returns the error of an answer. The end of a connection's SVID is no denial for the caller,
+// responseError returns the error of a response. The end of a connection's SVID is no denial for the caller,
 // whose SVID has usually been renewed since: the next attempt makes a new connection.
 func (c *Client) responseError(status int, body []byte) *secret.Error {
 	e := decodeError(status, body)
@@ -27,7 +27,7 @@ func (c *Client) responseError(status int, body []byte) *secret.Error {
 	return e
 }
 
-// decodeError returns the error that the body of an answer describes.
+// decodeError returns the error that the body of a response describes.
 func decodeError(status int, body []byte) *secret.Error {
 	var native types.ErrorResponse
 	if json.Unmarshal(body, &native) == nil && native.Code != "" {
@@ -36,19 +36,19 @@ func decodeError(status int, body []byte) *secret.Error {
 	var wire struct{ Err, Reason string }
 	if json.Unmarshal(body, &wire) == nil {
 		if code, ok := spikeErrorCodes[wire.Err]; ok {
-			return &secret.Error{Code: code, Message: "the peer answered " + wire.Err, Reason: wire.Reason}
+			return &secret.Error{Code: code, Message: "the peer responded with the error " + wire.Err, Reason: wire.Reason}
 		}
 	}
-	return &secret.Error{Code: secret.CodeInternal, Message: fmt.Sprintf("the peer answered with status %d", status)}
+	return &secret.Error{Code: secret.CodeInternal, Message: fmt.Sprintf("the peer responded with HTTP status %d", status)}
 }
 
-// transportError returns the error for an attempt that got no answer.
+// transportError returns the error for an attempt that got no response.
 func transportError(peer string, err error) error {
 	var name *net.DNSError
 	if errors.As(err, &name) { // orchestrators may register the name later
 		return &secret.Error{Code: secret.CodeUnavailable, Message: "the name of the peer " + peer + " does not resolve", Reason: ReasonNoSuchHost, Cause: err}
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "the peer " + peer + " does not answer", Cause: err}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "the peer " + peer + " does not respond", Cause: err}
 }
 
 // unavailableError returns the error for a call that no peer answered. If err already has a code, it is
@@ -58,7 +58,7 @@ func unavailableError(err error) error {
 	if errors.As(err, &e) {
 		return err
 	}
-	return &secret.Error{Code: secret.CodeUnavailable, Message: "no peer of the cluster answered", Cause: err}
+	return &secret.Error{Code: secret.CodeUnavailable, Message: "no peer of the cluster responded", Cause: err}
 }
 
 func outcomeUnknownError(cause error) error {

@@ -12,7 +12,7 @@ func (c *Client) Keepers(ctx context.Context) (response types.KeepersResponse, e
 	return response, c.do(ctx, http.MethodGet, types.RouteKeepers, nil, &response, "")
 }
 
-// VerifyKeepers makes every Keeper prove its share now. It returns CodeSealed if no asked peer
+// VerifyKeepers makes every Keeper prove its share now. It returns CodeSealed if no responding peer
 // is unsealed, because sealed peers cannot check the proofs.
 func (c *Client) VerifyKeepers(ctx context.Context) (types.KeepersResponse, error) {
 	return postRead[types.KeepersResponse](ctx, c, types.RouteKeepersVerify, struct{}{})

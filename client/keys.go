@@ -14,7 +14,7 @@ func (c *Client) Keys(ctx context.Context) (keys types.KeysResponse, err error) 
 }
 
 // RotateKeys creates a new key for each purpose, or for all that can be rotated if purposes is
-// empty. If an answer is lost, the request is repeated and may rotate twice. That does no harm.
+// empty. If a response is lost, the request is repeated and may rotate twice. That does no harm.
 func (c *Client) RotateKeys(ctx context.Context, purposes ...string) error {
 	_, err := c.postIdempotent(ctx, types.RouteKeyRotate, types.RotateRequest{Purposes: purposes})
 	return err
@@ -30,7 +30,7 @@ func (c *Client) PruneKeys(ctx context.Context, before time.Time) (types.PruneKe
 // Keepers twice.
 const rekeyAttemptTimeout = 30 * time.Second
 
-// Rekey gives the cluster a new root key with new shares. If q.ID is empty, it uses a new id.
+// Rekey gives the cluster a new root key with new shares. If request.ID is empty, it uses a new id.
 // To repeat a call with an unknown outcome, set the previous ID. CodeConflict means that a
 // rekey is impossible now. Its Reason and message say why, and nothing was changed.
 func (c *Client) Rekey(ctx context.Context, request types.RekeyRequest) error {

@@ -45,7 +45,7 @@ func (c *Client) ForceRemoveMember(ctx context.Context, id string) error {
 func (c *Client) removeMember(ctx context.Context, request types.MemberRequest) error {
 	maybeApplied, err := c.postIdempotent(ctx, types.RouteMemberRemove, request)
 	if maybeApplied && secret.CodeOf(err) == secret.CodeNotFound {
-		return nil // removed by an earlier attempt whose answer was lost
+		return nil // removed by an earlier attempt whose response was lost
 	}
 	return err
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// maxRestoreEventBytes bounds a line of the answer, in bytes. A plan with the longest names fits.
+// maxRestoreEventBytes bounds a line of the response, in bytes. A plan with the longest names fits.
 const maxRestoreEventBytes = 64 << 20
 
 // RestoreArchive plans a restore, or carries out a plan. progress, if not nil, receives the
@@ -40,11 +40,11 @@ func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiv
 	}
 	retryCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout) // only for finding a peer that accepts it
 	defer cancel()
-	maybeApplied, next := false, "ask again with the same code, which says whether it was done"
+	maybeApplied, next := false, "retry with the same confirmation code, to learn whether the restore was applied"
 	if request.Only != nil {
 		next = "make a new plan, which shows what is left to do"
 	}
-	for try := 0; ; try++ {
+	for try, retries := 0, c.newRetrier(); ; try++ {
 		peer := c.peers[(int(c.preferred.Load())+try)%len(c.peers)]
 		plan, accepted, err := c.attemptRestore(ctx, peer, body, progress)
 		if err == nil {
@@ -59,13 +59,13 @@ func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiv
 		case secret.CodeConflict:
 			if maybeApplied { // this peer changed nothing, but an earlier one may still do so
 				err = &secret.Error{Code: secret.CodeOutcomeUnknown, Cause: err,
-					Message: "the outcome is unknown: another peer was at work on it and did not say how it ended; " + next}
+					Message: "the outcome is unknown: another peer started the restore and did not report its result; " + next}
 			}
 			return plan, err
 		default:
 			return plan, err
 		}
-		if ctx.Err() != nil || !waitBeforeRetry(retryCtx, try, len(c.peers)) {
+		if ctx.Err() != nil || !retries.wait(retryCtx) {
 			if maybeApplied {
 				err = &secret.Error{Code: secret.CodeOutcomeUnknown, Message: "the outcome is unknown: " + next, Cause: err}
 			}
@@ -74,7 +74,7 @@ func (c *Client) RestoreArchive(ctx context.Context, request types.RestoreArchiv
 	}
 }
 
-// attemptRestore asks one peer. taken reports that the peer may have begun but did not report
+// attemptRestore asks one peer. accepted reports that the peer may have begun but did not report
 // the outcome.
 func (c *Client) attemptRestore(ctx context.Context, peer string, body []byte, progress func(types.RestoreEvent)) (plan types.RestorePlan, accepted bool, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -107,7 +107,7 @@ func (c *Client) attemptRestore(ctx context.Context, peer string, body []byte, p
 		watchdog.Reset(stallTimeout)
 		var line types.RestoreEvent
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
-			return plan, true, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+			return plan, true, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
 		}
 		switch {
 		case line.Plan != nil:
@@ -119,7 +119,7 @@ func (c *Client) attemptRestore(ctx context.Context, peer string, body []byte, p
 		progress(line)
 	}
 	if err = lines.Err(); err == nil {
-		err = errors.New("the answer ended early")
+		err = errors.New("the response ended early")
 	}
 	return plan, true, transportError(peer, err)
 }

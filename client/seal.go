@@ -14,7 +14,7 @@ func (c *Client) Init(ctx context.Context, request types.InitRequest) error {
 	maybeApplied, err := c.postIdempotent(ctx, types.RouteInit, request)
 	var e *secret.Error
 	if maybeApplied && errors.As(err, &e) && e.Code == secret.CodeConflict && e.Reason == "" {
-		return nil // initialised by an earlier attempt whose answer was lost
+		return nil // initialised by an earlier attempt whose response was lost
 	}
 	return err
 }
@@ -58,7 +58,7 @@ func (c *Client) RecoveryWritten(ctx context.Context, shareSet string) error {
 }
 
 // Restore submits one share. CodeInvalid means that the share is refused; see the error's
-// Reason. Shares submitted earlier still count. If an answer is lost, the share is submitted
+// Reason. Shares submitted earlier still count. If a response is lost, the share is submitted
 // again, and may be refused as a duplicate.
 func (c *Client) Restore(ctx context.Context, r types.SubmitShareRequest) (types.SubmitShareResponse, error) {
 	return postRead[types.SubmitShareResponse](ctx, c, types.RouteRestore, r)

@@ -7,7 +7,7 @@ import (
 )
 
 // session keeps the token that a Client needs for reads of level index. The token must be as
-// new as all answers to the Client. All methods are safe for concurrent use.
+// new as all responses to the Client. All methods are safe for concurrent use.
 //
 // A peer that has lost its keys answers without a token. No token held so far covers that
 // answer. So the session drops its token, and ignores the tokens of attempts that began before.
@@ -16,17 +16,17 @@ type session struct {
 	mu         sync.Mutex // guards the fields below
 	indexToken string     // token with the highest index; "": none
 	index      uint64
-	resets     int // number of answers without a token
+	resets     int // number of responses without a token
 }
 
-// token returns the token for a read, or "". since must be given to answered after the attempt.
+// token returns the token for a read, or "". since must be given to update after the attempt.
 func (s *session) token() (text string, since int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.indexToken, s.resets
 }
 
-// update takes the token of an answer. since is the value that token returned before the
+// update takes the token of a response. since is the value that token returned before the
 // attempt.
 func (s *session) update(text string, since int) {
 	b, err := base64.RawURLEncoding.DecodeString(text)

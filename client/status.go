@@ -9,7 +9,7 @@ import (
 	"github.com/spike-ha/spike-ha/secret"
 )
 
-// Status returns the state of the cluster. It prefers a peer that knows a leader. The answer of
+// Status returns the state of the cluster. It prefers a peer that knows a leader. The response of
 // a peer without a leader may be stale, and a removed peer still reports the previous members.
 func (c *Client) Status(ctx context.Context) (types.Status, error) {
 	var status types.Status
@@ -47,7 +47,7 @@ func (c *Client) StatusOf(ctx context.Context, peer int) (status types.Status, e
 	case code != http.StatusOK:
 		return status, c.responseError(code, body)
 	case json.Unmarshal(body, &status) != nil:
-		return status, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+		return status, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
 	}
 	return status, nil
 }
@@ -62,7 +62,7 @@ func (c *Client) Health(ctx context.Context, peer int) (types.Health, error) {
 	case code == http.StatusForbidden: // other statuses describe the health
 		return health, c.responseError(code, body)
 	case json.Unmarshal(body, &health) != nil:
-		return health, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+		return health, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
 	}
 	return health, nil
 }

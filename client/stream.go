@@ -19,16 +19,16 @@ import (
 const stallTimeout = 2 * time.Minute
 
 // EncryptStream encrypts data of any length under the cluster's cipher key, piece by piece. It
-// reads plain while the caller reads the answer, which the caller must close.
+// reads plain while the caller reads the response, which the caller must close.
 //
-// If a peer fails before any of plain was read, the Client tries another one. The answer is
+// If a peer fails before any of plain was read, the Client tries another one. The response is
 // complete if it ends with io.EOF. Otherwise its error is a *secret.Error, and the data
 // received so far is useless. Cancelling ctx ends the stream.
 func (c *Client) EncryptStream(ctx context.Context, plain io.Reader) (io.ReadCloser, error) {
 	return c.openStream(ctx, types.RouteCipherEncrypt, plain)
 }
 
-// DecryptStream decrypts the output of EncryptStream, at any peer. All data in the answer is
+// DecryptStream decrypts the output of EncryptStream, at any peer. All data in the response is
 // authentic. It is complete if it ends with io.EOF. After any other error, it is only the first
 // part.
 func (c *Client) DecryptStream(ctx context.Context, sealed io.Reader) (io.ReadCloser, error) {
@@ -40,13 +40,13 @@ func (c *Client) openStream(ctx context.Context, route string, body io.Reader) (
 	return response, err
 }
 
-// openStreamWithSize is stream, and also returns the size of the answer, or -1 if the peer does not say
+// openStreamWithSize is stream, and also returns the size of the response, or -1 if the peer does not say
 // it.
 func (c *Client) openStreamWithSize(ctx context.Context, route string, body io.Reader) (io.ReadCloser, int64, error) {
 	retryCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout) // only for finding a peer that accepts it
 	defer cancel()
 	var last error // last error of an attempt that ctx did not end; it says more than a timeout
-	for try := 0; ; try++ {
+	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (int(c.preferred.Load()) + try) % len(c.peers)
 		s := &stream{body: body, peer: c.peers[at]}
 		response, err := s.open(ctx, c, route)
@@ -62,7 +62,7 @@ func (c *Client) openStreamWithSize(ctx context.Context, route string, body io.R
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
-		if s.bodyStarted.Load() || ctx.Err() != nil || !waitBeforeRetry(retryCtx, try, len(c.peers)) {
+		if s.bodyStarted.Load() || ctx.Err() != nil || !retries.wait(retryCtx) {
 			return nil, 0, unavailableError(last)
 		}
 	}
@@ -75,14 +75,14 @@ type stream struct {
 	cancel         context.CancelCauseFunc
 	stopWatchdog   func() // ends the goroutine of watch
 	response       io.ReadCloser
-	size           int64        // size of the answer; -1: unknown
+	size           int64        // size of the response; -1: unknown
 	bodyStarted    atomic.Bool  // reading of body has begun, so no other attempt is possible
 	readingBody    atomic.Int32 // 1 while waiting for body, which is not the peer's fault
 	waitingForPeer atomic.Int32 // 1 while waiting for the peer
 	progress       atomic.Int64 // counts the pieces sent to the peer and the bytes received
 }
 
-var errStalled = errors.New("nothing moved for too long")
+var errStalled = errors.New("the transfer timed out without progress")
 
 func (s *stream) open(ctx context.Context, c *Client, route string) (io.ReadCloser, error) {
 	ctx, s.cancel = context.WithCancelCause(ctx)
@@ -157,7 +157,7 @@ func (s *stream) Read(p []byte) (int, error) {
 	s.progress.Add(int64(n))
 	if err != nil && err != io.EOF {
 		err = &secret.Error{Code: secret.CodeUnavailable, Cause: err,
-			Message: "the stream was broken off: what came is not all. The input is damaged or not of this cluster, or this identity has lost its right, or the SVID of the connection has ended, or the peer was sealed or stopped"}
+			Message: "the stream was interrupted, and the output is incomplete. Possible causes: the input is corrupt or from another cluster, this identity lost its permission, its SVID expired, or the peer was sealed or stopped"}
 	}
 	return n, err
 }

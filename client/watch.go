@@ -14,7 +14,7 @@ import (
 // Prefix.
 type WatchOptions struct {
 	Path, Prefix string
-	// After is the index of an earlier answer. The Watcher reports every change after it. 0 means
+	// After is the index of an earlier response. The Watcher reports every change after it. 0 means
 	// "from now on".
 	After uint64
 }
@@ -57,7 +57,7 @@ func (w *Watcher) advance(response types.WatchResponse) {
 // Errors:
 //
 //   - secret.CodeCompacted: no peer still has the changes after the index. List or read again, then
-//     begin a watch from the index of that answer.
+//     begin a watch from the index of that response.
 //   - secret.CodeDenied: the right was revoked.
 //   - The error of ctx, if ctx ended.
 //   - The errors of other calls, if no peer answered within the Client's Timeout.
@@ -86,7 +86,7 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 	defer cancel()
 	compacted := map[int]bool{} // peers that no longer have the changes after the index
 	var peerErr error           // last error of a peer; CodeCompacted has priority
-	for try := 0; ; try++ {
+	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (int(c.preferred.Load()) + try) % len(c.peers)
 		status, got, err := c.attemptWithTimeout(timeout, c.cfg.AttemptTimeout+time.Duration(w.request.WaitSeconds)*time.Second, c.peers[at], http.MethodPost, types.RouteSecretWatch, body, "")
 		if err == nil && status == http.StatusOK {
@@ -94,7 +94,7 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 				c.preferred.Store(uint32(at))
 			}
 			if json.Unmarshal(got, &response) != nil || response.Index < w.request.After {
-				return response, secret.Errorf(secret.CodeInternal, "the peer's answer is not understood")
+				return response, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
 			}
 			return response, nil
 		}
@@ -113,7 +113,7 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 		default:
 			return response, err
 		}
-		if !waitBeforeRetry(timeout, try, len(c.peers)) {
+		if !retries.wait(timeout) {
 			switch {
 			case ctx.Err() != nil:
 				return response, ctx.Err()

@@ -5,10 +5,12 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"io"
 	"maps"
 	"slices"
-	"strconv"
 	"unicode/utf8"
+
+	"github.com/go-json-experiment/json/jsontext"
 )
 
 // Limits of values.
@@ -53,14 +55,10 @@ func Bytes(b []byte) Value {
 // JSON returns the value of a JSON text. The value keeps the text as it is, except white space
 // between its tokens.
 func JSON(text []byte) (Value, error) {
-	if !json.Valid(text) {
-		return Value{}, errNotJSON()
+	if err := checkJSON(text, MaxValueDepth); err != nil {
+		return Value{}, err
 	}
-	if !IsLosslessJSON(text) {
-		return Value{}, errNotUTF8()
-	}
-	left := MaxElements
-	return parseValue(bytes.TrimSpace(text), &left)
+	return compactValue(text), nil
 }
 
 // Texts returns the values of texts.
@@ -159,104 +157,61 @@ func (v Values) SetBinary(keys []string) error {
 // an object with a key twice, invalid UTF-8, and half a surrogate pair. It takes null for "no
 // values".
 func (v *Values) UnmarshalJSON(object []byte) error {
-	if !IsLosslessJSON(object) {
-		return errNotUTF8()
+	if err := checkJSON(object, 1+MaxValueDepth); err != nil {
+		return err
 	}
-	decoder := json.NewDecoder(bytes.NewReader(object))
-	switch token, err := decoder.Token(); {
-	case err != nil:
-		return errNotJSON()
-	case token == nil:
-		*v = nil
-		return nil
-	case token != json.Delim('{'):
+	var raw map[string]json.RawMessage
+	if json.Unmarshal(object, &raw) != nil {
 		return Invalid("values", "the values must be a JSON object")
 	}
-	values, left := Values{}, MaxElements
-	for decoder.More() {
-		token, err := decoder.Token()
-		key, ok := token.(string)
-		if err != nil || !ok {
-			return errNotJSON()
-		}
-		if _, twice := values[key]; twice {
-			return errDuplicateKey()
-		}
-		if left--; len(values) == MaxKeys || left < 0 {
-			return errTooManyElements()
-		}
-		var raw json.RawMessage
-		if err := decoder.Decode(&raw); err != nil {
-			return errNotJSON()
-		}
-		if values[key], err = parseValue(raw, &left); err != nil {
-			return err
-		}
+	if *v = nil; raw != nil {
+		*v = make(Values, len(raw))
 	}
-	*v = values
+	for key, text := range raw {
+		(*v)[key] = compactValue(text)
+	}
 	return nil
 }
 
-// parseValue returns the value of a valid JSON text without space around it. It has at most left
-// elements, which become fewer.
-func parseValue(raw []byte, left *int) (Value, error) {
-	if raw[0] != '{' && raw[0] != '[' {
-		return Value{json: string(raw)}, nil
-	}
-	decoder := json.NewDecoder(bytes.NewReader(raw))
-	decoder.UseNumber()
-	if err := checkJSONValue(decoder, MaxValueDepth, left); err != nil {
-		return Value{}, err
-	}
+// compactValue returns the value of a valid JSON text.
+func compactValue(text []byte) Value {
 	var compact bytes.Buffer
-	if err := json.Compact(&compact, raw); err != nil {
-		return Value{}, errNotJSON()
-	}
-	return Value{json: compact.String()}, nil
+	_ = json.Compact(&compact, text)
+	return Value{json: compact.String()}
 }
 
-// checkJSONValue reads one value. It returns an error if the value is nested deeper than depth, has more
-// than left elements, or has an object with a key twice.
-func checkJSONValue(decoder *json.Decoder, depth int, left *int) error {
-	token, err := decoder.Token()
-	if err != nil {
+// checkJSON returns an error unless text is one JSON value that every reader reads in the same way. The value must be
+// within maxDepth, MaxKeys and MaxElements.
+func checkJSON(text []byte, maxDepth int) error {
+	if !json.Valid(text) {
 		return errNotJSON()
 	}
-	if token != json.Delim('{') && token != json.Delim('[') {
-		return nil
-	}
-	if depth == 0 {
-		return Invalid("values", "a value is nested deeper than 32 levels")
-	}
-	keys := map[string]bool{}
-	for n := 0; decoder.More(); n++ {
-		if *left--; n == MaxKeys || *left < 0 {
-			return errTooManyElements()
-		}
-		if token == json.Delim('{') {
-			next, err := decoder.Token()
-			key, ok := next.(string)
-			if err != nil || !ok {
-				return errNotJSON()
+	decoder := jsontext.NewDecoder(bytes.NewBuffer(text)) // reads a Buffer without a copy
+	for elements := 0; ; {
+		parent, tokens := decoder.StackIndex(decoder.StackDepth())
+		token, err := decoder.ReadToken()
+		switch {
+		case err == io.EOF:
+			return nil
+		case errors.Is(err, jsontext.ErrDuplicateName):
+			return Invalid("values", "duplicate key in a JSON object")
+		case err != nil: // the only other difference from json.Valid
+			return Invalid("values", "the values must be valid UTF-8")
+		case decoder.StackDepth() > maxDepth:
+			return Invalid("values", "a value is nested deeper than 32 levels")
+		case parent == '[' && token.Kind() != ']', parent == '{' && tokens%2 == 1:
+			if parent == '{' {
+				tokens /= 2 // names count as tokens
 			}
-			if keys[key] {
-				return errDuplicateKey()
+			if elements++; tokens == MaxKeys || elements > MaxElements {
+				return errTooManyElements()
 			}
-			keys[key] = true
-		}
-		if err := checkJSONValue(decoder, depth-1, left); err != nil {
-			return err
 		}
 	}
-	if _, err := decoder.Token(); err != nil {
-		return errNotJSON()
-	}
-	return nil
 }
 
-func errNotJSON() error      { return Invalid("values", "a value is not valid JSON") }
-func errNotUTF8() error      { return Invalid("values", "the values must be valid UTF-8") }
-func errDuplicateKey() error { return Invalid("values", "duplicate key in a JSON object") }
+func errNotJSON() error { return Invalid("values", "a value is not valid JSON") }
+
 func errTooManyElements() error {
 	return Invalid("values", "too many elements: an object or a list may have at most 1024, and a secret 8192 in total")
 }
@@ -345,35 +300,4 @@ func EncodeJSON(v any) ([]byte, error) {
 		return nil, err
 	}
 	return bytes.TrimSuffix(b.Bytes(), []byte("\n")), nil
-}
-
-// IsLosslessJSON reports whether JSON decoding changes no string of text: text is valid UTF-8, and no \u
-// escape is half a character.
-func IsLosslessJSON(text []byte) bool {
-	unit := func(at int) (uint16, bool) {
-		if at+6 > len(text) || text[at] != '\\' || text[at+1] != 'u' {
-			return 0, false
-		}
-		n, err := strconv.ParseUint(string(text[at+2:at+6]), 16, 16)
-		return uint16(n), err == nil
-	}
-	for i := 0; ; {
-		next := bytes.IndexByte(text[min(i, len(text)):], '\\')
-		if next < 0 {
-			return utf8.Valid(text)
-		}
-		i += next
-		first, ok := unit(i)
-		switch {
-		case ok && first&0xfc00 == 0xd800:
-			if second, ok := unit(i + 6); !ok || second&0xfc00 != 0xdc00 {
-				return false
-			}
-			i += 12
-		case ok && first&0xfc00 == 0xdc00:
-			return false
-		default:
-			i += 2
-		}
-	}
 }

@@ -66,7 +66,7 @@ type PruneResult struct {
 
 // SnapshotsResponse describes the archive, its schedule and its last drills.
 type SnapshotsResponse struct {
-	Archive         string          `json:"archive"` // empty: the asked peer has none
+	Archive         string          `json:"archive"` // empty: the responding peer has none
 	Shipper         string          `json:"shipper"` // peer that ships to the archive; empty: none at present
 	SnapshotSeconds float64         `json:"snapshotSeconds"`
 	SnapshotSetting float64         `json:"snapshotSetting"` // 0: as configured at each peer

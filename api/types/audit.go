@@ -11,7 +11,7 @@ type AuditSearchRequest struct {
 	Identity string    `json:"identity,omitempty"` // SPIFFE id of the caller
 	Since    time.Time `json:"since"`
 	Until    time.Time `json:"until,omitzero"` // missing: now
-	// Next is the field of this name in the previous answer. It continues that search.
+	// Next is the field of this name in the previous response. It continues that search.
 	Next string `json:"next,omitempty"`
 }
 

@@ -2,7 +2,7 @@ package types
 
 import "github.com/spike-ha/spike-ha/secret"
 
-// ErrorResponse is the body of the answer to a native request that failed.
+// ErrorResponse is the body of the response to a native request that failed.
 type ErrorResponse struct {
 	Code           secret.Code    `json:"code"`
 	Message        string         `json:"message"`
@@ -12,12 +12,12 @@ type ErrorResponse struct {
 	ReadableVersions []secret.Version `json:"readableVersions,omitempty"`
 	// Operation is the number of the operation that made a transaction fail, from 1.
 	Operation int `json:"operation,omitempty"`
-	// Settled is set in answers to attempts with WriteIDRetry. It means that no attempt of the
+	// Settled is set in responses to attempts with WriteIDRetry. It means that no attempt of the
 	// change ever takes effect, not even one still in flight.
 	Settled   bool   `json:"settled,omitempty"`
 	RequestID string `json:"requestId,omitempty"`
 }
 
 // ReasonSVIDExpired means that the SVID with which the connection was made has ended. The peer has
-// decided nothing, and answers on a connection with a newer SVID.
+// decided nothing, and responds on a connection with a newer SVID.
 const ReasonSVIDExpired = "svid_ended"

@@ -7,17 +7,17 @@ const AdminRoutePrefix = "/v1/sys/"
 const (
 	// HeaderRequestID is the header for the request id, which the audit records contain too.
 	HeaderRequestID = "Spike-Request-Id"
-	// HeaderIndex is the header for a Raft index. In answers, it is the index that the peer had
+	// HeaderIndex is the header for a Raft index. In responses, it is the index that the peer had
 	// published. In requests with HeaderIdempotencyKey, it is an index that the client received
 	// before its first attempt.
 	HeaderIndex = "Spike-Index"
 	// HeaderWriteID is the header that makes retries of a change safe. It has 32 hexadecimal
 	// digits, a dot and an index. The digits stay the same for all attempts. The index is from an
 	// answer before the first attempt. It may be 0 in a first attempt. WriteIDRetry follows if an
-	// earlier attempt had no answer.
+	// earlier attempt had no response.
 	HeaderWriteID = "Spike-Write-Id"
-	// WriteIDRetry marks an attempt after an earlier one that had no answer. If the peer refuses
-	// it, either no attempt ever takes effect (Failure.Settled), or the answer is "outcome
+	// WriteIDRetry marks an attempt after an earlier one that had no response. If the peer refuses
+	// it, either no attempt ever takes effect (Failure.Settled), or the response is "outcome
 	// unknown".
 	WriteIDRetry = ".retry"
 	// HeaderIdempotencyKey is an alternative to HeaderWriteID. It holds the client's own name for
@@ -30,8 +30,8 @@ const (
 
 // Headers for consistency, on native and SPIKE routes.
 const (
-	// HeaderIndexToken is the header for index tokens. Every answer of an unsealed peer has the token of
-	// its state. A read of level ConsistencyIndex sends the token that its answer must cover. Tokens are
+	// HeaderIndexToken is the header for index tokens. Every response of an unsealed peer has the token of
+	// its state. A read of level ConsistencyIndex sends the token that its response must cover. Tokens are
 	// opaque and valid for one cluster only.
 	HeaderIndexToken = "Spike-Index-Token"
 	// HeaderConsistency selects the level of a read: Linearizable (the default) or ConsistencyIndex.

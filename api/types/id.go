@@ -18,7 +18,7 @@ func NewID() string {
 func ParseID(text string) (id [16]byte, err error) {
 	b, err := hex.DecodeString(text)
 	if err != nil || len(b) != len(id) || [16]byte(b) == id {
-		return id, secret.Invalid("id", "give 16 random bytes in hex, the same in each repetition")
+		return id, secret.Invalid("id", "must be 16 random bytes in hex, and the same in each retry")
 	}
 	return [16]byte(b), nil
 }

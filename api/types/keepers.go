@@ -8,7 +8,7 @@ const (
 	RouteKeepersVerify = "/v1/sys/keepers/verify"
 )
 
-// KeepersResponse describes the Keepers as the asked peer found them.
+// KeepersResponse describes the Keepers as the responding peer found them.
 type KeepersResponse struct {
 	ShareSet   string       `json:"shareSet"`             // id of the committed set
 	PendingSet string       `json:"pendingSet,omitempty"` // id of a set that is begun but not committed
@@ -29,7 +29,7 @@ type KeeperInfo struct {
 	Callers           []KeeperCaller `json:"askers"` // identities that sent it requests recently, latest first
 }
 
-// KeeperStatus describes one Keeper as the asked peer found it.
+// KeeperStatus describes one Keeper as the responding peer found it.
 type KeeperStatus struct {
 	Name   string `json:"name"`
 	Index  int    `json:"shareIndex"`
@@ -37,7 +37,7 @@ type KeeperStatus struct {
 	Detail string `json:"detail,omitempty"`
 	// ShareSet is the id of the set of its share. It is empty if the Keeper has no share.
 	ShareSet string `json:"shareSet,omitempty"`
-	// LastContact is the time of the last answer to the asked peer. It is nil if there was none.
+	// LastContact is the time of the last response to the responding peer. It is nil if there was none.
 	LastContact *time.Time `json:"lastContact,omitempty"`
 }
 

@@ -10,7 +10,7 @@ type ListRequest struct {
 	// Folders selects one level. What lies deeper is folded into names that end with a slash. A
 	// secret "a" and a folder "a/" may both exist.
 	Folders bool `json:"folders,omitempty"`
-	// Limit is the largest number of names in the answer, at most 10,000. 0 means 1,000.
+	// Limit is the largest number of names in the response, at most 10,000. 0 means 1,000.
 	Limit int `json:"limit,omitempty"`
 	// After is the last name of the page before, from any peer. The name need not exist any more.
 	After string `json:"after,omitempty"`

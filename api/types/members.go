@@ -14,7 +14,7 @@ const (
 // Reasons of conflicts that disappear with time.
 const (
 	ReasonNotCaughtUp      = "not_caught_up"    // the learner to promote lags behind, or has no keys yet
-	ReasonDraining         = "draining"         // the asked peer is being drained
+	ReasonDraining         = "draining"         // the responding peer is being drained
 	ReasonChangeInProgress = "change_under_way" // another change of the members is in progress
 )
 

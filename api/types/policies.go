@@ -15,7 +15,7 @@ const (
 	RoutePolicyCheck  = "/v1/policies/check"
 )
 
-// Policy is a policy in requests and answers. Only answers have the times.
+// Policy is a policy in requests and responses. Only responses have the times.
 type Policy struct {
 	Name        string         `json:"name" yaml:"name"`
 	SPIFFEID    secret.Pattern `json:"spiffeId" yaml:"spiffeId"`

@@ -3,7 +3,7 @@ package types
 import "time"
 
 // RouteSnapshotRestore plans a restore of the archive into the running cluster. With the code
-// of a plan, it carries that plan out. The answer consists of lines of JSON, each a
+// of a plan, it carries that plan out. The response consists of lines of JSON, each a
 // RestoreEvent.
 const RouteSnapshotRestore = "/v1/sys/snapshots/restore"
 
@@ -25,8 +25,8 @@ type Selection struct {
 	Prefix string `json:"prefix,omitempty"` // text that the paths begin with
 }
 
-// RestoreEvent is one line of the answer. The last line holds a plan or a failure. Without that
-// line, the answer is incomplete.
+// RestoreEvent is one line of the response. The last line holds a plan or a failure. Without that
+// line, the response is incomplete.
 type RestoreEvent struct {
 	Step  string `json:"step,omitempty"` // "reading" the archive, "staging" its records, or "writing" secrets
 	Done  uint64 `json:"done,omitempty"` // number of objects or records

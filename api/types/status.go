@@ -12,7 +12,7 @@ const (
 type Health struct {
 	Peer        string `json:"peer"`
 	Formed      bool   `json:"formed"`      // the cluster exists
-	Synced      bool   `json:"current"`     // this peer has learnt the state from a majority since its start
+	Synced      bool   `json:"current"`     // this peer has learned the state from a majority since its start
 	Initialized bool   `json:"initialised"` // the cluster has a root key; valid only if Current is set
 	Sealed      bool   `json:"sealed"`      // this peer has no keys
 	Leader      bool   `json:"leader"`
@@ -25,7 +25,7 @@ type Health struct {
 // Status describes the whole cluster as one peer sees it.
 type Status struct {
 	RespondingPeer string `json:"askedPeer"`
-	// Stale is set if no majority answered the asked peer. Its data may then lack acknowledged
+	// Stale is set if no majority answered the responding peer. Its data may then lack acknowledged
 	// changes.
 	Stale       bool   `json:"outdated,omitempty"`
 	ClusterID   string `json:"clusterId"`
@@ -58,7 +58,7 @@ type Status struct {
 	LastSuccessfulDrill *DrillResponse `json:"verified,omitempty"`
 }
 
-// PeerStatus describes one peer. If Reachable is false, it has only what the asked peer knows.
+// PeerStatus describes one peer. If Reachable is false, it has only what the responding peer knows.
 type PeerStatus struct {
 	ID             string    `json:"id"`
 	Address        string    `json:"address"` // address of its peer port

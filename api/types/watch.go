@@ -14,7 +14,7 @@ const RouteSecretWatch = "/v1/secrets/watch"
 type WatchRequest struct {
 	Path   string `json:"path,omitempty"`
 	Prefix string `json:"prefix,omitempty"`
-	// After is the index of any earlier answer of the cluster. The answer has the changes after it.
+	// After is the index of any earlier response of the cluster. The response has the changes after it.
 	// 0 means "from now on".
 	After uint64 `json:"after,omitempty"`
 	// Incarnation is that of the WatchResponse with the index After. If it is 0, it is not checked.

@@ -26,7 +26,7 @@ const (
 // Client calls the control port of a set of gateways. It is safe for concurrent use.
 //
 // A call tries the addresses in order, each once, until a gateway is available. The caller's
-// context bounds the call. Every error is a *secret.Error. A change whose answer is lost is not
+// context bounds the call. Every error is a *secret.Error. A change whose response is lost is not
 // sent again, and fails with secret.CodeOutcomeUnknown.
 type Client struct {
 	addresses []string
@@ -78,7 +78,7 @@ func (c *Client) Remove(ctx context.Context, r RemoveRequest) (Status, error) {
 func call[A any](ctx context.Context, c *Client, route string, request any) (none A, err error) {
 	body, err := json.Marshal(request)
 	if err != nil {
-		return none, secret.Invalid("request", "it cannot be written as JSON")
+		return none, secret.Invalid("request", "cannot be encoded as JSON")
 	}
 	var failure *secret.Error
 	for _, address := range c.addresses {
@@ -94,7 +94,7 @@ func call[A any](ctx context.Context, c *Client, route string, request any) (non
 		}
 	}
 	if failure == nil {
-		failure = secret.Invalid("gateway", "no address is given")
+		failure = secret.Invalid("gateway", "no address is configured")
 	}
 	return none, failure
 }
@@ -106,7 +106,7 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 		GotConn: func(httptrace.GotConnInfo) { isConnected.Store(true) },
 	})
 	lost := func(cause error) *secret.Error {
-		e := secret.Errorf(secret.CodeUnavailable, "the gateway %s does not answer", address)
+		e := secret.Errorf(secret.CodeUnavailable, "the gateway %s does not respond", address)
 		if isConnected.Load() && route != RouteCredentials && route != RouteStatus {
 			e.Code = secret.CodeOutcomeUnknown
 			e.Message += "; the change may have been made: see 'spikectl object store status'"
@@ -116,7 +116,7 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 	}
 	base, err := client.ParseAddress(address)
 	if err != nil {
-		return secret.Invalid("gateway", "an address is written https://host:port")
+		return secret.Invalid("gateway", "the address must have the form https://host:port")
 	}
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, base+route, bytes.NewReader(body))
 	if err != nil {
@@ -137,7 +137,7 @@ func (c *Client) post(ctx context.Context, address, route string, body []byte, a
 	}
 	var refusal Error
 	if decoder.Decode(&refusal) != nil || refusal.Code == "" {
-		return lost(fmt.Errorf("status %d without a reason", response.StatusCode))
+		return lost(fmt.Errorf("HTTP status %d without an error code", response.StatusCode))
 	}
 	return &secret.Error{Code: secret.Code(refusal.Code), Message: refusal.Message}
 }

@@ -1,4 +1,4 @@
-// Package objects has the wire types and the client of the S3 gateway's control port.
+// Package objects has the types and the client of the S3 gateway's control port.
 //
 // That port speaks JSON over mutual TLS. Workloads get S3 credentials there, and operators manage the
 // stores. The package lies in the main module, so that spikectl needs none of the gateway's libraries.
@@ -15,7 +15,7 @@ const (
 	RouteRemove      = "/v1/object/stores/remove" // RemoveRequest → Status
 )
 
-// Error is the body of each answer whose status is not 200. Its message ends with the next step.
+// Error is the body of each response whose status is not 200. Its message ends with the next step.
 type Error struct {
 	Code    string `json:"code"` // a code of package secret
 	Message string `json:"message"`

@@ -7,13 +7,12 @@ package main
 import (
 	"context"
 	"fmt"
+	"maps"
 	"os"
 	"os/signal"
 	"slices"
-	"strings"
 
 	"github.com/spike-ha/spike-ha/client"
-	"github.com/spike-ha/spike-ha/internal/identity"
 )
 
 func main() {
@@ -30,15 +29,7 @@ func main() {
 }
 
 func follow(ctx context.Context, path string) error {
-	source, err := identity.Open(ctx, identity.Options{})
-	if err != nil {
-		return err
-	}
-	defer source.Close()
-	secrets, err := client.New(client.Config{
-		Addresses: strings.Split(os.Getenv("SPIKE_NEXUS_API_URLS"), ","),
-		TLS:       source.Client(identity.AuthorizeNexus("spike.ist")),
-	})
+	secrets, err := client.Dial(ctx, client.Options{})
 	if err != nil {
 		return err
 	}
@@ -50,24 +41,16 @@ func follow(ctx context.Context, path string) error {
 		return err
 	}
 	for {
-		values, answer, err := secrets.Get(ctx, path, 0)
+		values, response, err := secrets.Get(ctx, path, 0)
 		if err != nil {
 			return err
 		}
-		fmt.Printf("version %d\n", answer.Version)
-		for _, key := range sorted(values) {
+		fmt.Printf("version %d\n", response.Version)
+		for _, key := range slices.Sorted(maps.Keys(values)) {
 			fmt.Printf("  %s: %s\n", key, values[key])
 		}
 		if _, err := watch.Next(ctx); err != nil {
 			return err
 		}
 	}
-}
-
-func sorted(values map[string]string) (keys []string) {
-	for key := range values {
-		keys = append(keys, key)
-	}
-	slices.Sort(keys)
-	return keys
 }

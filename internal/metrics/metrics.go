@@ -22,7 +22,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/spike-ha/spike-ha/internal/connlimit"
-	"github.com/spike-ha/spike-ha/internal/measure"
 )
 
 // connLimits limits the connections. Clients have no identity, so each may have all slots. A new
@@ -124,18 +123,6 @@ var LatencyBuckets = []float64{.00025, .0005, .001, .0025, .005, .01, .025, .05,
 // NewLatencyHistogram returns a histogram of durations in seconds. Its owner sends it to the Sink of each scrape.
 func NewLatencyHistogram(name, help string) prometheus.Histogram {
 	return prometheus.NewHistogram(prometheus.HistogramOpts{Name: name, Help: help, Buckets: LatencyBuckets})
-}
-
-// Histogram sends a distribution of durations.
-func (s Sink) Histogram(name, help string, d measure.Distribution, labels ...string) {
-	desc, values := newDesc(name, help, labels)
-	buckets := make(map[float64]uint64, len(measure.Bounds))
-	var sum uint64
-	for i, bound := range measure.Bounds {
-		sum += d.Counts[i]
-		buckets[bound.Seconds()] = sum
-	}
-	s <- prometheus.MustNewConstHistogram(desc, d.Count(), d.Sum.Seconds(), buckets, values...)
 }
 
 // Connections sends the state of a port's connections.

@@ -2,9 +2,7 @@ package node
 
 import (
 	"slices"
-	"sort"
 
-	"github.com/spike-ha/spike-ha/api"
 	"github.com/spike-ha/spike-ha/api/types"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
@@ -45,9 +43,7 @@ func (m collector) collect(s metrics.Sink) {
 	m.collectAudit(s)
 	m.collectKeepers(s)
 	m.collectArchive(s)
-	requests := m.n.api.Stats()
-	m.collectRequests(s, requests)
-	s.Connections("api", requests.Connections)
+	m.n.api.Collect(s)
 	s.Connections("peer", m.n.cluster.Stats().Connections)
 	s.Connections("metrics", m.n.metricsServer.ConnStats())
 }
@@ -208,21 +204,4 @@ func (m collector) collectDrills(s metrics.Sink) {
 	last := backup.LastDrill(view)
 	s.BoolGauge("spike_archive_drill_failed", "1 when the last drill of the archive failed.", last.GetReason() != "")
 	s.Gauge("spike_archive_drill_seconds", "How long the last drill took.", float64(last.GetMilliseconds())/1000)
-}
-
-func (m collector) collectRequests(s metrics.Sink, stats api.Stats) {
-	sort.Slice(stats.Routes, func(i, j int) bool { return stats.Routes[i].Route < stats.Routes[j].Route })
-	for _, r := range stats.Routes {
-		for _, a := range r.Answers {
-			s.Counter("spike_api_requests_total", "Requests, by kind and status of the answer.", a.Count, "route", r.Route, "code", a.Code)
-		}
-		s.Histogram("spike_api_request_seconds", "Time from a request to the end of its answer; of a watch, its waiting included.", r.Took, "route", r.Route)
-	}
-	s.Gauge("spike_api_waiting_bytes", "Memory of requests that wait for the rest of their body or for their client to read, and of their bodies.", float64(stats.TrafficBytes))
-	s.Counter("spike_api_too_slow_total", "Such requests that were ended to make room for others.", stats.TooSlow)
-	for _, l := range stats.Lanes {
-		s.Gauge("spike_api_requests_running", "Requests that run now, by the places that they share.", float64(l.Running), "lane", l.Lane)
-		s.Gauge("spike_api_requests_waiting", "Requests that wait for a place.", float64(l.Waiting), "lane", l.Lane)
-		s.Counter("spike_api_requests_refused_total", "Requests that found no place.", l.Refused, "lane", l.Lane)
-	}
 }

@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"sync"
@@ -23,6 +24,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/native"
+	"github.com/spike-ha/spike-ha/api/spike"
 	"github.com/spike-ha/spike-ha/cluster"
 	"github.com/spike-ha/spike-ha/fsm"
 	"github.com/spike-ha/spike-ha/internal/admin"
@@ -336,10 +339,7 @@ func (n *Node) serveAPI() error {
 	if err != nil {
 		return err
 	}
-	n.api = api.New(api.Config{Store: n.store, Admin: admin.New(admin.Config{Store: n.store, KeyManager: adminKeyManager{n.keyManager, n}, Backup: n.backup, Members: adminMembers{n}, AuditSearcher: n.auditSearch, Status: n.Status,
-		IsLeaderless: func() bool { return n.cluster.Status().Leader == "" }}),
-		Domains: n.domains, Logger: n.log.With("part", "api"), Health: n.Health, Draining: n.DrainState, Removed: n.cluster.IsRemoved,
-		Changed: n.identitySource.Changed, Shared: shared})
+	n.api = n.newAPIServer(shared)
 	config := n.identitySource.Server(func(id spiffeid.ID) error {
 		if !domains[id.TrustDomain().Name()] {
 			return errors.New("its trust domain is not configured here")
@@ -352,6 +352,17 @@ func (n *Node) serveAPI() error {
 		}
 	})
 	return n.serveMetrics()
+}
+
+// newAPIServer returns the HTTP pipeline with all protocols.
+func (n *Node) newAPIServer(sharedNetworks []netip.Prefix) *api.Server {
+	operators := admin.New(admin.Config{Store: n.store, KeyManager: adminKeyManager{n.keyManager, n}, Backup: n.backup, Members: adminMembers{n}, AuditSearcher: n.auditSearch, Status: n.Status,
+		IsLeaderless: func() bool { return n.cluster.Status().Leader == "" }})
+	server := api.New(api.Config{Store: n.store, Domains: n.domains, Logger: n.log.With("part", "api"), DrainState: n.DrainState, IsRemoved: n.cluster.IsRemoved,
+		TrustChanged: n.identitySource.Changed, SharedNetworks: sharedNetworks})
+	server.Mount(native.New(native.Config{Store: n.store, Admin: operators, Domains: n.domains, Health: n.Health}))
+	server.Mount(spike.New(spike.Config{Store: n.store, Admin: operators, Domains: n.domains}))
+	return server
 }
 
 // Addresses returns the addresses of the API and of the metrics.

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/go-json-experiment/json/jsontext"
+
 	"github.com/spike-ha/spike-ha/secret"
 )
 
@@ -76,16 +78,8 @@ var valuesField = foldName("values")
 // customField is the field with custom metadata. Its keys are the caller's too, and null removes one.
 var customField = foldName("custom")
 
-// skippedValue reads any JSON, and keeps only whether it is null.
-type skippedValue struct{ isNull bool }
-
-func (s *skippedValue) UnmarshalJSON(text []byte) error {
-	s.isNull = string(text) == "null"
-	return nil
-}
-
 // checkLimits checks how much a body holds, before anything is allocated for it. It reads no further
-// than the top object, and leaves invalid JSON to scan.
+// than the top object, and leaves invalid JSON to checkStructure.
 func checkLimits(body []byte) error {
 	var elements [maxDepth + secret.MaxValueDepth]int // of the open lists and objects
 	depth, all := 0, 0
@@ -120,92 +114,86 @@ func checkLimits(body []byte) error {
 	return nil
 }
 
-// checkStructure checks the structure of a body that weigh has accepted, and refuses a key that an object has
-// twice, and nulls. Like encoding/json, it ignores the case of the names of fields. It skips the values
-// of secrets.
+// checkStructure checks a body that checkLimits has accepted. It rejects duplicate keys, nulls and invalid UTF-8.
 func checkStructure(body []byte, nullable []string) error {
-	if !secret.IsLosslessJSON(body) {
+	// The decoder reads a Buffer without a copy. Its own check of names would not ignore their case.
+	c := checker{jsontext.NewDecoder(bytes.NewBuffer(body), jsontext.AllowDuplicateNames(true)), nullable}
+	switch kind := c.decoder.PeekKind(); {
+	case len(bytes.TrimSpace(body)) == 0:
+		return secret.Invalid("request body", "must not be empty")
+	case strings.ContainsRune(`["0tfn`, rune(kind)): // the kinds of other values
+		return secret.Invalid("request body", "must be a JSON object")
+	}
+	switch err := c.checkValue("", false); {
+	case secret.CodeOf(err) == secret.CodeInvalid:
+		return err
+	case err != nil && json.Valid(body):
 		return secret.Invalid("request body", "must be valid UTF-8")
+	case err != nil:
+		return secret.Invalid("request body", "must be valid JSON")
 	}
-	decoder := json.NewDecoder(bytes.NewReader(body))
-	decoder.UseNumber()
-	type level struct {
-		keys  map[string]bool // nil in arrays
-		isMap bool            // the keys are the caller's, not names of fields
-		last  string          // the latest key
-		isKey bool
+	if _, err := c.decoder.ReadToken(); err != io.EOF {
+		return secret.Invalid("request body", "unexpected data after the JSON object")
 	}
-	var stack []level
-	isNullable := func() bool {
-		top := stack[len(stack)-1]
-		isLast := func(name string) bool { return strings.EqualFold(name, top.last) }
-		return top.isMap || len(stack) == 1 && slices.ContainsFunc(nullable, isLast)
+	return nil
+}
+
+type checker struct {
+	decoder  *jsontext.Decoder
+	nullable []string
+}
+
+// checkValue reads one value. field is its folded name, or "" if it is not the value of a field.
+func (c checker) checkValue(field string, allowNull bool) error {
+	if field == valuesField && c.decoder.PeekKind() != 'n' {
+		return c.decoder.SkipValue()
 	}
-	for {
-		token, err := decoder.Token()
-		if err == io.EOF && len(stack) == 0 {
-			return secret.Invalid("request body", "must not be empty")
+	token, err := c.decoder.ReadToken()
+	switch kind := token.Kind(); {
+	case err != nil:
+		return err
+	case kind == 'n' && !allowNull:
+		return secret.Invalid("request body", "null is not allowed; give a value, or omit the field")
+	case c.decoder.StackDepth() > maxDepth:
+		return secret.Invalid("request body", "the JSON is nested too deeply")
+	case kind == '{':
+		err = c.checkMembers(field == customField && c.decoder.StackDepth() == 2)
+	case kind == '[':
+		for err == nil && c.decoder.PeekKind() != ']' {
+			err = c.checkValue("", false)
 		}
+	default:
+		return nil
+	}
+	if err == nil {
+		_, err = c.decoder.ReadToken() // the closing bracket
+	}
+	return err
+}
+
+// checkMembers reads the members of an object. In a map, the keys are the caller's. Otherwise they are names of fields,
+// whose case encoding/json ignores.
+func (c checker) checkMembers(isMap bool) error {
+	seen := map[string]bool{}
+	for c.decoder.PeekKind() != '}' {
+		token, err := c.decoder.ReadToken()
 		if err != nil {
-			return errNotJSON()
+			return err
 		}
-		if len(stack) == 0 && token != json.Delim('{') {
-			return secret.Invalid("request body", "must be a JSON object")
+		key, field := token.String(), ""
+		if !isMap {
+			key = foldName(key)
+			field = key
 		}
-		if n := len(stack); n > 0 && stack[n-1].isKey {
-			if key, ok := token.(string); ok {
-				if !stack[n-1].isMap {
-					key = foldName(key)
-				}
-				if stack[n-1].keys[key] {
-					return secret.Invalid("request body", "duplicate key in a JSON object")
-				}
-				stack[n-1].keys[key], stack[n-1].last = true, key
-				if stack[n-1].isKey = key == valuesField && !stack[n-1].isMap; stack[n-1].isKey {
-					var values skippedValue
-					if err := decoder.Decode(&values); err != nil {
-						return errNotJSON()
-					}
-					if values.isNull && !isNullable() {
-						return errNull()
-					}
-				}
-				continue
-			}
+		if seen[key] {
+			return secret.Invalid("request body", "duplicate key in a JSON object")
 		}
-		switch token {
-		case nil:
-			if !isNullable() {
-				return errNull()
-			}
-		case json.Delim('{'), json.Delim('['):
-			if len(stack) == maxDepth {
-				return secret.Invalid("request body", "the JSON is nested too deeply")
-			}
-			if token == json.Delim('{') {
-				isMap := len(stack) == 1 && stack[0].last == customField
-				stack = append(stack, level{keys: map[string]bool{}, isKey: true, isMap: isMap})
-			} else {
-				stack = append(stack, level{})
-			}
-			continue
-		case json.Delim('}'), json.Delim(']'):
-			stack = stack[:len(stack)-1]
-			if len(stack) == 0 {
-				if _, err := decoder.Token(); err != io.EOF {
-					return secret.Invalid("request body", "unexpected data after the JSON object")
-				}
-				return nil
-			}
-		}
-		if top := &stack[len(stack)-1]; top.keys != nil {
-			top.isKey = true // the value is complete: a key comes next
+		seen[key] = true
+		isField := func(name string) bool { return strings.EqualFold(name, key) }
+		allowNull := isMap || c.decoder.StackDepth() == 1 && slices.ContainsFunc(c.nullable, isField)
+		if err := c.checkValue(field, allowNull); err != nil {
+			return err
 		}
 	}
+	return nil
 }
-
-func errNull() error {
-	return secret.Invalid("request body", "null is not allowed; give a value, or omit the field")
-}
-
-func errNotJSON() error { return secret.Invalid("request body", "must be valid JSON") }

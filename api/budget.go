@@ -1,0 +1,225 @@
+package api
+
+import (
+	"cmp"
+	"errors"
+	"io"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// memoryBudget bounds the memory of requests that wait for their clients: for the rest of a body, or
+// until a response is read. Such requests have none of the limited slots for running requests, so a slow client
+// cannot keep out others.
+//
+// When an identity needs more than its part of the memory, its oldest waiting request is evicted.
+// When all identities together need too much, the one with the most memory loses its oldest waiting
+// request.
+type memoryBudget struct {
+	total, perCaller int // limits in bytes
+
+	mu      sync.Mutex // guards the fields below, except evictions
+	bytes   int
+	callers map[string]*callerUsage
+
+	evictions atomic.Uint64 // number of requests that were evicted so far
+}
+
+// callerUsage is the memory of one identity.
+type callerUsage struct {
+	caller       string
+	bytes        int
+	reservations int
+	waiting      []*reservation // the oldest first
+}
+
+// reservation is the body and the response of one request. The mutex of the memoryBudget guards it.
+type reservation struct {
+	usage     *callerUsage // nil before register
+	bytes     int
+	interrupt func() // ends the wait
+	isEvicted bool   // the request was evicted to make room for others
+}
+
+// reservationOverhead is what a waiting request needs apart from its body: a goroutine and buffers.
+const reservationOverhead = 32 << 10
+
+// budgetPerCaller is enough for 64 requests with the largest body. One identity may run as many at once.
+const budgetPerCaller, budgetTotal = 80 << 20, 256 << 20
+
+var errEvicted = errors.New("request canceled: its client is too slow, and other requests need the memory")
+
+func newMemoryBudget(total, perCaller int) *memoryBudget {
+	return &memoryBudget{total: total, perCaller: perCaller, callers: map[string]*callerUsage{}}
+}
+
+// register counts r for a caller, until release.
+func (b *memoryBudget) register(r *reservation, caller string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	u := b.callers[caller]
+	if u == nil {
+		u = &callerUsage{caller: caller}
+		b.callers[caller] = u
+	}
+	u.reservations++
+	*r = reservation{usage: u}
+}
+
+// startWait notes that r waits for its client from now on, and returns at once. To make room, b calls interrupt
+// with the mutex locked, so interrupt must not call b.
+func (b *memoryBudget) startWait(r *reservation, interrupt func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	r.interrupt = interrupt
+	r.usage.waiting = append(r.usage.waiting, r)
+	b.grow(r, reservationOverhead)
+}
+
+// reserve counts n more bytes before they are allocated. It returns false if the request was evicted.
+func (b *memoryBudget) reserve(r *reservation, n int) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if !r.isEvicted {
+		b.grow(r, n)
+	}
+	return !r.isEvicted
+}
+
+// endWait notes that r no longer waits. From then on, r is not evicted to make room. endWait returns false if
+// it was evicted before.
+func (b *memoryBudget) endWait(r *reservation) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if !r.isEvicted {
+		b.removeWaiting(r)
+		b.grow(r, -reservationOverhead)
+	}
+	return !r.isEvicted
+}
+
+// release ends the request r, also during a wait.
+func (b *memoryBudget) release(r *reservation) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	u := r.usage
+	b.removeWaiting(r)
+	b.grow(r, -r.bytes)
+	if u.reservations--; u.reservations == 0 {
+		delete(b.callers, u.caller)
+	}
+}
+
+// grow changes the size of r, and evicts waiting requests until the limits hold. Requests that do not
+// wait are never evicted.
+func (b *memoryBudget) grow(r *reservation, n int) {
+	r.bytes += n
+	r.usage.bytes += n
+	b.bytes += n
+	for r.usage.bytes > b.perCaller && len(r.usage.waiting) > 0 {
+		b.evict(r.usage.waiting[0])
+	}
+	for b.bytes > b.total {
+		var largest *callerUsage
+		for _, u := range b.callers {
+			if len(u.waiting) > 0 && (largest == nil || u.bytes > largest.bytes) {
+				largest = u
+			}
+		}
+		if largest == nil {
+			return
+		}
+		b.evict(largest.waiting[0])
+	}
+}
+
+func (b *memoryBudget) evict(r *reservation) {
+	b.removeWaiting(r)
+	r.isEvicted = true
+	r.usage.bytes -= r.bytes
+	b.bytes -= r.bytes
+	r.bytes = 0
+	b.evictions.Add(1)
+	r.interrupt()
+}
+
+func (b *memoryBudget) removeWaiting(r *reservation) {
+	if i := slices.Index(r.usage.waiting, r); i >= 0 {
+		r.usage.waiting = slices.Delete(r.usage.waiting, i, i+1)
+	}
+}
+
+// readAll reads a body that ends or fails after at most limit bytes. Its error is io.EOF after a whole body.
+func (b *memoryBudget) readAll(r *reservation, body io.Reader, declared, limit int64) (data []byte, err error) {
+	const first = 4 << 10
+	size := first
+	if declared >= 0 {
+		size = int(min(declared+1, first))
+	}
+	for {
+		if !b.reserve(r, size-len(data)) {
+			return data, errEvicted
+		}
+		larger := make([]byte, len(data), size)
+		copy(larger, data)
+		clear(data)
+		data = larger
+		for len(data) < cap(data) {
+			n, err := body.Read(data[len(data):cap(data)])
+			data = data[:len(data)+n]
+			if err != nil {
+				return data, err
+			}
+		}
+		size = int(min(2*int64(size), limit+1))
+	}
+}
+
+// DefaultBodyLimit is the largest request body, in bytes. The limit applies to the encoded size. So a secret of 1 MiB
+// does not fit if JSON escapes each byte as six.
+const DefaultBodyLimit = 1<<20 + 64<<10
+
+var (
+	errBodyTooLarge   = &secret.Error{Code: secret.CodeTooLarge, Subject: "request body", Message: "exceeds the size limit of this route"}
+	errBodyIncomplete = secret.Invalid("request body", "could not be read to its end")
+)
+
+// readBody reads the body before the request waits for a slot, so that a slow client holds none. It returns an error
+// only if the request was evicted. Exchange.Body returns the other errors.
+func (s *Server) readBody(x *Exchange) error {
+	s.budget.register(&x.reservation, x.principal.Caller.ID)
+	r, limit := x.HTTP, cmp.Or(x.route.MaxBodyBytes, DefaultBodyLimit)
+	if r.Body == nil || r.Body == http.NoBody || x.route.Class == ClassStream {
+		return nil
+	}
+	if r.ContentLength > limit {
+		x.bodyErr = errBodyTooLarge
+		return nil
+	}
+	control := http.NewResponseController(x.w)
+	s.budget.startWait(&x.reservation, func() { _ = control.SetReadDeadline(time.Now()) })
+	body, err := s.budget.readAll(&x.reservation, http.MaxBytesReader(x.w, r.Body, limit), r.ContentLength, limit)
+	x.body = body
+	if !s.budget.endWait(&x.reservation) {
+		x.closeConnection()
+		return errOverloaded
+	}
+	if _, isTooLarge := errors.AsType[*http.MaxBytesError](err); isTooLarge {
+		x.bodyErr = errBodyTooLarge
+	} else if !errors.Is(err, io.EOF) {
+		x.bodyErr = errBodyIncomplete
+	}
+	return nil
+}
+
+// load returns the number of reserved bytes.
+func (b *memoryBudget) load() int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.bytes
+}

@@ -1,0 +1,144 @@
+// Package native is SPIKE HA's own HTTP protocol. Package types has its routes and bodies, and docs/http.md describes
+// it. Callers are identified by the SVID of their connection.
+//
+// A handler only translates: package store and package admin authorize, audit and act.
+package native
+
+import (
+	"context"
+	"net/http"
+	"slices"
+
+	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/admin"
+	"github.com/spike-ha/spike-ha/internal/store"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Config holds what the handlers call.
+type Config struct {
+	Store   *store.Store
+	Admin   *admin.Service
+	Domains secret.TrustDomains
+	// Health returns the state of this peer, from memory.
+	Health func() types.Health
+}
+
+type handlers Config
+
+// New returns the protocol, to be mounted on an api.Server.
+func New(cfg Config) api.Protocol {
+	h := (*handlers)(&cfg)
+	return api.Protocol{
+		Routes:       slices.Concat(h.applicationRoutes(), h.adminRoutes()),
+		Authenticate: api.AuthenticateSVID(cfg.Domains),
+		WriteError:   writeError,
+	}
+}
+
+// Kinds of routes. All run while the peer is sealed: the store then rejects them, and records the operation.
+var (
+	readRoute   = api.Route{Metric: "native_read", AllowWhile: api.Sealed}
+	writeRoute  = api.Route{Metric: "native_write", AllowWhile: api.Sealed}
+	policyRoute = api.Route{Metric: "native_policy", AllowWhile: api.Sealed}
+	cipherRoute = api.Route{Metric: "native_cipher", AllowWhile: api.Sealed, Class: api.ClassStream}
+	// The body of a watch has room for the longest path with every byte escaped. It is small because many watches
+	// wait for a long time, each with its body in memory.
+	watchRoute = api.Route{Metric: "native_watch", AllowWhile: api.Sealed, Class: api.ClassWatch, MaxBodyBytes: 8 << 10}
+	// Operators reach a peer that is closed to applications, and can always ask for its state.
+	adminRoute  = api.Route{Metric: "native_sys", AllowWhile: api.Sealed | api.Draining, Class: api.ClassAdmin}
+	statusRoute = api.Route{Metric: "native_sys", AllowWhile: api.AnyState, Class: api.ClassAdmin}
+)
+
+func (h *handlers) applicationRoutes() []api.Route {
+	return []api.Route{
+		post(types.RouteSecretGet, readRoute, jsonHandler(h.getSecret)),
+		post(types.RouteSecretMetadata, readRoute, jsonHandler(h.getMetadata)),
+		post(types.RouteSecretList, readRoute, h.listSecrets),
+		post(types.RouteSecretWatch, watchRoute, h.watchSecrets),
+		post(types.RouteSecretPut, writeRoute, jsonHandler(h.putSecret)),
+		post(types.RouteSecretDelete, writeRoute, versionsHandler(h.Store.DeleteVersions)),
+		post(types.RouteSecretUndelete, writeRoute, versionsHandler(h.Store.UndeleteVersions)),
+		post(types.RouteSecretDestroy, writeRoute, versionsHandler(h.Store.DestroyVersions)),
+		post(types.RouteSecretPurge, writeRoute, jsonHandler(h.purgeSecret)),
+		post(types.RouteMetadataPut, writeRoute, jsonHandler(h.putMetadata)),
+		post(types.RouteSecretTransact, writeRoute, jsonHandler(h.transact)),
+		post(types.RoutePolicyPut, policyRoute, jsonHandler(h.putPolicy)),
+		post(types.RoutePolicyGet, policyRoute, jsonHandler(h.getPolicy)),
+		post(types.RoutePolicyDelete, policyRoute, jsonHandler(h.deletePolicy)),
+		post(types.RoutePolicyList, policyRoute, h.listPolicies),
+		post(types.RoutePolicyCheck, policyRoute, jsonHandler(h.checkRights)),
+		post(types.RouteQuotaPut, writeRoute, jsonHandler(h.putQuota)),
+		post(types.RouteQuotaDelete, writeRoute, jsonHandler(h.deleteQuota)),
+		post(types.RouteQuotaList, writeRoute, jsonHandler(h.listQuotas)),
+		post(types.RouteCipherEncrypt, cipherRoute, h.encryptStream),
+		post(types.RouteCipherDecrypt, cipherRoute, h.decryptStream),
+	}
+}
+
+func (h *handlers) adminRoutes() []api.Route {
+	routes := []api.Route{
+		{
+			Methods:    []string{http.MethodGet, http.MethodHead},
+			Pattern:    types.RouteHealth,
+			Handler:    h.getHealth,
+			Class:      api.ClassAdmin,
+			Metric:     "native_health",
+			AllowWhile: api.AnyState,
+		},
+		newRoute(http.MethodGet, types.RouteSettings, adminRoute, h.getSettings),
+		post(types.RouteSettingsPut, adminRoute, jsonHandler(h.putSettings)),
+		post(types.RouteSnapshotRestore, adminRoute, h.restoreArchive),
+		post(types.RouteSnapshotExport, adminRoute, h.exportSnapshot),
+	}
+	for _, action := range h.Admin.Actions() {
+		kind := adminRoute
+		if action.Route == types.RouteStatus {
+			kind = statusRoute
+		}
+		routes = append(routes, newRoute(action.Method, action.Route, kind, actionHandler(action)))
+	}
+	return routes
+}
+
+var errUnexpectedBody = secret.Invalid("request body", "must be empty on this route")
+
+// newRoute returns a route with the properties of kind. It rejects a query, and a body in a GET.
+func newRoute(method, path string, kind api.Route, handler api.Handler) api.Route {
+	kind.Methods, kind.Pattern = []string{method}, path
+	kind.Handler = func(x *api.Exchange) error {
+		switch {
+		case x.HTTP.URL.RawQuery != "":
+			return secret.Invalid("query", "must be empty on this route; put the parameters into the JSON body")
+		case method == http.MethodGet && x.HTTP.ContentLength != 0:
+			return errUnexpectedBody
+		}
+		return handler(x)
+	}
+	return kind
+}
+
+func post(path string, kind api.Route, handler api.Handler) api.Route {
+	return newRoute(http.MethodPost, path, kind, handler)
+}
+
+// jsonHandler returns the handler of an operation whose request and response are JSON objects.
+func jsonHandler[Req, Resp any](operation func(context.Context, store.Request, Req) (Resp, error)) api.Handler {
+	return func(x *api.Exchange) error {
+		var request Req
+		if err := x.Decode(&request); err != nil {
+			return err
+		}
+		response, err := operation(x.Context(), x.Request, request)
+		return respond(x, response, err)
+	}
+}
+
+// respond sends response, unless err is set.
+func respond(x *api.Exchange, response any, err error) error {
+	if err == nil {
+		x.WriteJSON(http.StatusOK, response)
+	}
+	return err
+}

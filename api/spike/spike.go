@@ -1,0 +1,100 @@
+// Package spike is the HTTP protocol of SPIKE, so that its applications and its SDK work unchanged.
+// docs/compatibility.md lists the differences. Callers are identified by the SVID of their connection.
+//
+// A handler only translates: package store and package admin authorize, audit and act.
+package spike
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/spike-ha/spike-ha/api"
+	"github.com/spike-ha/spike-ha/api/types"
+	"github.com/spike-ha/spike-ha/internal/admin"
+	"github.com/spike-ha/spike-ha/internal/store"
+	"github.com/spike-ha/spike-ha/secret"
+)
+
+// Config holds what the handlers call.
+type Config struct {
+	Store   *store.Store
+	Admin   *admin.Service
+	Domains secret.TrustDomains
+}
+
+type handlers Config
+
+// New returns the protocol, to be mounted on an api.Server. It also takes all requests that no other route matches.
+func New(cfg Config) api.Protocol {
+	h := (*handlers)(&cfg)
+	return api.Protocol{
+		Routes:       h.routes(),
+		Authenticate: api.AuthenticateSVID(cfg.Domains),
+		WriteError:   func(x *api.Exchange, err error) { writeError(x, &errorBody{}, err) },
+	}
+}
+
+// Kinds of routes. Like SPIKE, a sealed peer rejects all but recovery before it looks at the request.
+var (
+	readRoute     = api.Route{Metric: "spike_read"}
+	writeRoute    = api.Route{Metric: "spike_write"}
+	policyRoute   = api.Route{Metric: "spike_policy"}
+	cipherRoute   = api.Route{Metric: "spike_cipher"}
+	verifyRoute   = api.Route{Metric: "spike_operator"}
+	recoveryRoute = api.Route{Metric: "spike_operator", AllowWhile: api.Sealed}
+)
+
+func (h *handlers) routes() []api.Route {
+	return []api.Route{
+		post(types.SpikeRouteSecrets, "", writeRoute, jsonHandler(h.putSecret)),
+		post(types.SpikeRouteSecrets, "action=get", readRoute, jsonHandler(h.getSecret)),
+		post(types.SpikeRouteSecrets, "action=list", readRoute, h.listSecrets),
+		post(types.SpikeRouteSecrets, "action=delete", writeRoute, jsonHandler(h.deleteVersions)),
+		post(types.SpikeRouteSecrets, "action=undelete", writeRoute, jsonHandler(h.undeleteVersions)),
+		post(types.SpikeRouteMetadata, "action=get", readRoute, jsonHandler(h.getMetadata)),
+		post(types.SpikeRoutePolicy, "", policyRoute, jsonHandler(h.putPolicy)),
+		post(types.SpikeRoutePolicy, "action=get", policyRoute, jsonHandler(h.getPolicy)),
+		post(types.SpikeRoutePolicy, "action=list", policyRoute, jsonHandler(h.listPolicies)),
+		post(types.SpikeRoutePolicy, "action=delete", policyRoute, jsonHandler(h.deletePolicy)),
+		post(types.SpikeRouteEncrypt, "", cipherRoute, byContentType(jsonHandler(h.encryptJSON), h.encryptBytes)),
+		post(types.SpikeRouteDecrypt, "", cipherRoute, byContentType(jsonHandler(h.decryptJSON), h.decryptBytes)),
+		post(types.SpikeRouteVerify, "", verifyRoute, jsonHandler(h.verifyBootstrap)),
+		post(types.SpikeRouteRecover, "", recoveryRoute, jsonHandler(h.exportShares)),
+		post(types.SpikeRouteRestore, "", recoveryRoute, jsonHandler(h.submitShare)),
+		{Pattern: "*", Metric: "other", Handler: rejectUnknownRoute},
+	}
+}
+
+// post returns a route with the properties of kind. The path and the whole query must match exactly.
+func post(path, query string, kind api.Route, handler api.Handler) api.Route {
+	kind.Methods, kind.Pattern = []string{http.MethodPost}, path+"?"+query
+	kind.Handler = func(x *api.Exchange) error {
+		x.Request.SkipDeletedVersions = true
+		return handler(x)
+	}
+	return kind
+}
+
+func rejectUnknownRoute(*api.Exchange) error { return secret.Invalid("", "unknown route") }
+
+// nullableFields are the fields for which SPIKE's SDK sends null if its caller passes nil.
+var nullableFields = []string{"values", "versions", "permissions", "shard", "plaintext", "nonce", "ciphertext"}
+
+// jsonHandler returns the handler of an operation whose request and response are JSON objects. After an error, the
+// response has the same fields, with zero values.
+func jsonHandler[Req, Resp any, P responsePointer[Resp]](operation func(context.Context, store.Request, Req) (Resp, error)) api.Handler {
+	return func(x *api.Exchange) error {
+		var request Req
+		var response Resp
+		err := x.Decode(&request, nullableFields...)
+		if err == nil {
+			response, err = operation(x.Context(), x.Request, request)
+		}
+		if err != nil {
+			writeError(x, P(new(Resp)), err)
+		} else {
+			x.WriteJSON(http.StatusOK, response)
+		}
+		return nil
+	}
+}
