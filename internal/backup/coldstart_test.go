@@ -383,7 +383,7 @@ func TestSlowColdStartTooLate(t *testing.T) {
 	copyTo(t, dir, others)
 	claim(2)
 	nodetest.StartAll(c)
-	wantColdStartError(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 began", "another, empty --data-dir")
+	wantColdStartError(t, c, 0, "began to restore incarnation 2", "which nexus-9 of the peers nexus-9=there:1 started", "another, empty --data-dir")
 	for i := range 3 {
 		if h := c.Node(i).Health(); h.Formed || c.Node(i).HasKeys() {
 			t.Errorf("peer %d: %+v", i+1, h)

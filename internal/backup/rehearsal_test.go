@@ -167,7 +167,7 @@ func TestSlowRehearsalNeverWrites(t *testing.T) {
 				}
 			}
 			c.Configure(1, func(cfg *node.Config) {
-				if findings := fmt.Sprint(node.Diagnose(ctx, *cfg)); !strings.Contains(findings, "a rehearsal") {
+				if findings := fmt.Sprint(node.Diagnose(ctx, *cfg)); !strings.Contains(findings, "a restore rehearsal") {
 					t.Errorf("the doctor probes the archive: %s", findings)
 				}
 			})
