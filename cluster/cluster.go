@@ -147,7 +147,7 @@ const (
 	maxCallKindLen     = 64
 )
 
-func (c *Config) applyDefaultsAndValidate() error {
+func (c *Config) applyDefaults() {
 	def := func(d *time.Duration, v time.Duration) {
 		if *d == 0 {
 			*d = v
@@ -182,11 +182,15 @@ func (c *Config) applyDefaultsAndValidate() error {
 	if c.MinVoters <= 0 {
 		c.MinVoters = 3
 	}
+}
+
+func (c *Config) applyDefaultsAndValidate() error {
+	c.applyDefaults()
 	switch {
 	case c.ColdStart && (c.RestoreSource == nil || len(c.Peers) == 0):
-		return errors.New("cluster: ColdStart needs Origin and Peers")
+		return errors.New("cluster: ColdStart needs RestoreSource and Peers")
 	case (c.ColdStart || c.AutoJoin != "") && c.AutoAddPeer == nil:
-		return errors.New("cluster: ColdStart and AutoJoin need TakeIn")
+		return errors.New("cluster: ColdStart and AutoJoin need AutoAddPeer")
 	case c.DeadAfter > 0 && c.RemoveDead == nil:
 		return errors.New("cluster: DeadAfter needs RemoveDead")
 	case c.Dir == "" || c.Listener == nil || c.Security == nil || c.StateMachine == nil:
@@ -196,6 +200,11 @@ func (c *Config) applyDefaultsAndValidate() error {
 	case len(c.Peers) > membership.MaxMembers || len(c.Join) > membership.MaxMembers:
 		return fmt.Errorf("cluster: more than %d peers", membership.MaxMembers)
 	}
+	return c.normalizePeers()
+}
+
+// normalizePeers checks Peers and Join, sorts Peers, and sets the default of Advertise.
+func (c *Config) normalizePeers() error {
 	peers := append([]Peer(nil), c.Peers...)
 	sort.Slice(peers, func(i, j int) bool { return peers[i].ID < peers[j].ID })
 	self := false

@@ -218,6 +218,7 @@ func hasUnknownFields[M interface {
 	return m != none && len(m.ProtoReflect().GetUnknown()) > 0
 }
 
+// checkOp returns the reason why the operation of c is invalid, or an empty string.
 func checkOp(c *fsmpb.Command) string {
 	switch op := c.Op.(type) {
 	case *fsmpb.Command_Transaction:
@@ -227,14 +228,6 @@ func checkOp(c *fsmpb.Command) string {
 			return "policy body empty or too long"
 		}
 		return checkToken(op.PutPolicy.Token, hasUnknownFields(op.PutPolicy))
-	case *fsmpb.Command_RaiseLevel:
-		if hasUnknownFields(op.RaiseLevel) {
-			return "unknown field"
-		}
-		if op.RaiseLevel.Level != c.Level {
-			return "not the level that it raises to"
-		}
-		return ""
 	case *fsmpb.Command_PutQuota:
 		q := op.PutQuota
 		if hasUnknownFields(q) {
@@ -247,21 +240,20 @@ func checkOp(c *fsmpb.Command) string {
 		return checkAssignQuota(op.AssignQuota)
 	case *fsmpb.Command_DeletePolicy:
 		return checkToken(op.DeletePolicy.Token, hasUnknownFields(op.DeletePolicy))
-	case *fsmpb.Command_Found:
-		if hasUnknownFields(op.Found) {
-			return "unknown field"
+	case *fsmpb.Command_Reseal:
+		return checkReseal(op.Reseal)
+	case *fsmpb.Command_RefuseWrite:
+		if hasUnknownFields(op.RefuseWrite) || c.WriteId == nil {
+			return "unknown field, or no write id"
 		}
-		if !isID(op.Found.ClusterId) || op.Found.Incarnation == 0 {
-			return "cluster id not 16 bytes, or no incarnation"
-		}
-		_, bad := withDefaults(op.Found.Settings)
-		return bad
-	case *fsmpb.Command_PutSettings:
-		if hasUnknownFields(op.PutSettings) {
-			return "unknown field"
-		}
-		_, bad := withDefaults(op.PutSettings.Settings)
-		return bad
+		return checkRefusal(op.RefuseWrite.Refusal)
+	}
+	return checkSealOp(c)
+}
+
+// checkSealOp continues checkOp with the operations on share sets and the keyring.
+func checkSealOp(c *fsmpb.Command) string {
+	switch op := c.Op.(type) {
 	case *fsmpb.Command_BeginShareSet:
 		if hasUnknownFields(op.BeginShareSet) {
 			return "unknown field"
@@ -279,20 +271,60 @@ func checkOp(c *fsmpb.Command) string {
 		if !isID(op.AbandonShareSet.Id) {
 			return "share set id not 16 bytes"
 		}
+		return ""
 	case *fsmpb.Command_ReplaceKeyring:
 		return checkReplaceKeyring(op.ReplaceKeyring)
-	case *fsmpb.Command_Reseal:
-		return checkReseal(op.Reseal)
+	case *fsmpb.Command_SetSeal:
+		if hasUnknownFields(op.SetSeal) {
+			return "unknown field"
+		}
+		if n := len(op.SetSeal.Committed); n != 0 && n != 16 {
+			return "share set id not 16 bytes"
+		}
+		return ""
+	case *fsmpb.Command_RecordRecovery:
+		if hasUnknownFields(op.RecordRecovery) {
+			return "unknown field"
+		}
+		if !isID(op.RecordRecovery.Committed) {
+			return "share set id not 16 bytes"
+		}
+		return ""
+	}
+	return checkClusterOp(c)
+}
+
+// checkClusterOp continues checkOp with the remaining operations.
+func checkClusterOp(c *fsmpb.Command) string {
+	switch op := c.Op.(type) {
+	case *fsmpb.Command_RaiseLevel:
+		if hasUnknownFields(op.RaiseLevel) {
+			return "unknown field"
+		}
+		if op.RaiseLevel.Level != c.Level {
+			return "not the level that it raises to"
+		}
+		return ""
+	case *fsmpb.Command_Found:
+		if hasUnknownFields(op.Found) {
+			return "unknown field"
+		}
+		if !isID(op.Found.ClusterId) || op.Found.Incarnation == 0 {
+			return "cluster id not 16 bytes, or no incarnation"
+		}
+		_, bad := withDefaults(op.Found.Settings)
+		return bad
+	case *fsmpb.Command_PutSettings:
+		if hasUnknownFields(op.PutSettings) {
+			return "unknown field"
+		}
+		_, bad := withDefaults(op.PutSettings.Settings)
+		return bad
 	case *fsmpb.Command_RecordDrill:
 		if hasUnknownFields(op.RecordDrill) {
 			return "unknown field"
 		}
 		return checkDrill(op.RecordDrill.Drill)
-	case *fsmpb.Command_RefuseWrite:
-		if hasUnknownFields(op.RefuseWrite) || c.WriteId == nil {
-			return "unknown field, or no write id"
-		}
-		return checkRefusal(op.RefuseWrite.Refusal)
 	case *fsmpb.Command_BeginRestore:
 		return checkBeginRestore(op.BeginRestore)
 	case *fsmpb.Command_RestoreChunk:
@@ -306,30 +338,15 @@ func checkOp(c *fsmpb.Command) string {
 		if !isID(op.AbandonRestore.Id) {
 			return "id of a restore not 16 bytes"
 		}
-	case *fsmpb.Command_SetSeal:
-		if hasUnknownFields(op.SetSeal) {
-			return "unknown field"
-		}
-		if n := len(op.SetSeal.Committed); n != 0 && n != 16 {
-			return "share set id not 16 bytes"
-		}
-	case *fsmpb.Command_RecordRecovery:
-		if hasUnknownFields(op.RecordRecovery) {
-			return "unknown field"
-		}
-		if !isID(op.RecordRecovery.Committed) {
-			return "share set id not 16 bytes"
-		}
+		return ""
 	case *fsmpb.Command_AnchorAudit:
 		a := op.AnchorAudit
 		if hasUnknownFields(a) {
 			return "unknown field"
 		}
 		return checkAnchor(a.Peer, a.File, a.Head, a.Count, a.FirstCount)
-	default:
-		return "no operation"
 	}
-	return ""
+	return "no operation"
 }
 
 func checkTransaction(t *fsmpb.Transaction) string {

@@ -122,18 +122,8 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 	if m.GetPhase() == peerpb.Phase_PHASE_STARTED && len(before.Members) == 1 && before.Members[0] == (Member{before.ID, r.Address, true}) {
 		return before, before.Incarnation, nil // recovered already
 	}
-	for _, o := range r.OtherSurvivors {
-		switch {
-		case o.ID == before.ID:
-			return before, 0, fmt.Errorf("%w: the list of other survivors contains %s itself", ErrInvalidChange, o.ID)
-		case o.ClusterID != before.ClusterID:
-			return before, 0, fmt.Errorf("%w: peer %s belongs to cluster %x, this data to %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
-		case o.Incarnation > before.Incarnation:
-			return before, 0, fmt.Errorf("%w: peer %s has incarnation %d, this data has %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
-		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
-			return before, 0, fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrOtherPeerHasNewerData,
-				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)
-		}
+	if err := r.checkOtherSurvivors(before); err != nil {
+		return before, 0, err
 	}
 	plan := m.GetRecovery()
 	if plan == nil {
@@ -143,7 +133,30 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 	if r.DryRun {
 		return before, plan.GetIncarnation(), nil
 	}
-	m = proto.Clone(m).(*peerpb.Marker)
+	return before, plan.GetIncarnation(), p.applyRecovery(r, plan, before, conf)
+}
+
+// checkOtherSurvivors returns an error if another survivor must be recovered instead of the peer with the data before.
+func (r RecoverOptions) checkOtherSurvivors(before DataDirReport) error {
+	for _, o := range r.OtherSurvivors {
+		switch {
+		case o.ID == before.ID:
+			return fmt.Errorf("%w: the list of other survivors contains %s itself", ErrInvalidChange, o.ID)
+		case o.ClusterID != before.ClusterID:
+			return fmt.Errorf("%w: peer %s belongs to cluster %x, this data to %x", mux.ErrForeignData, o.ID, o.ClusterID, before.ClusterID)
+		case o.Incarnation > before.Incarnation:
+			return fmt.Errorf("%w: peer %s has incarnation %d, this data has %d", ErrSuperseded, o.ID, o.Incarnation, before.Incarnation)
+		case o.Incarnation == before.Incarnation && o.IsNewerThan(before) && !r.Force:
+			return fmt.Errorf("%w: %s has entry %d of term %d, %s ends at %d of term %d", ErrOtherPeerHasNewerData,
+				o.ID, o.LastIndex, o.LastTerm, before.ID, before.LastIndex, before.LastTerm)
+		}
+	}
+	return nil
+}
+
+// applyRecovery does the steps of plan. before and conf describe the data before the recovery.
+func (p *offlineData) applyRecovery(r RecoverOptions, plan *peerpb.Recovery, before DataDirReport, conf raft.Configuration) (err error) {
+	m := proto.Clone(p.marker).(*peerpb.Marker)
 	m.Recovery = plan
 	m.Recovery.Address = r.Address
 	if m.GetPhase() != peerpb.Phase_PHASE_RECOVERING {
@@ -166,9 +179,9 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 			err = fmt.Errorf("%s: %w", name, err)
 		}
 	}
-	step("note that recovery begins", func() error { return p.writeMarker(m, peerpb.Phase_PHASE_RECOVERING) })
-	step("fold the log into a snapshot", func() error { return p.writeRecoverySnapshot(r, plan) })
-	step("drop the log", func() error {
+	step("mark the start of the recovery", func() error { return p.writeMarker(m, peerpb.Phase_PHASE_RECOVERING) })
+	step("write the recovery snapshot", func() error { return p.writeRecoverySnapshot(r, plan) })
+	step("delete the old log", func() error {
 		first, last, err := p.data.Log.Bounds()
 		if err != nil || first == 0 {
 			return err
@@ -179,8 +192,8 @@ func Recover(ctx context.Context, r RecoverOptions) (before DataDirReport, incar
 	done.Incarnation, done.Joined, done.Recovery, done.Succeeds, done.Apart = plan.GetIncarnation(), false, nil, max(before.Incarnation, m.GetSupersededBy()), nil
 	done.SupersededBy = 0
 	done.Peers = []*peerpb.Member{{Id: before.ID, Address: r.Address}}
-	step("note the new incarnation", func() error { return p.writeMarker(done, peerpb.Phase_PHASE_STARTED) })
-	return before, plan.GetIncarnation(), err
+	step("record the new incarnation", func() error { return p.writeMarker(done, peerpb.Phase_PHASE_STARTED) })
+	return err
 }
 
 // offlineData holds the open data of a peer that does not run.

@@ -134,7 +134,7 @@ func TestLostPeersComeBackOneByOne(t *testing.T) {
 // recovery with the same incarnation.
 func TestRecoverySurvivesACrashAtEachStep(t *testing.T) {
 	t.Parallel()
-	steps := []string{"note that recovery begins", "fold the log into a snapshot", "drop the log", "note the new incarnation"}
+	steps := []string{"mark the start of the recovery", "write the recovery snapshot", "delete the old log", "record the new incarnation"}
 	for _, at := range steps {
 		t.Run(at, func(t *testing.T) {
 			t.Parallel()

@@ -26,19 +26,20 @@ func names(t testing.TB, b snapshot.Bucket, prefix, after string) (list []string
 	return list
 }
 
+func put(t *testing.T, b snapshot.Bucket, name, content string) error {
+	return b.Create(t.Context(), name, int64(len(content)), strings.NewReader(content))
+}
+
 // Run tests the empty bucket b.
 func Run(t *testing.T, b snapshot.Bucket) {
 	t.Helper()
 	ctx := t.Context()
-	put := func(name, content string) error {
-		return b.Create(ctx, name, int64(len(content)), strings.NewReader(content))
-	}
 	for _, name := range []string{"a/b", "a/c/d", "a/b-1", "b"} {
-		if err := put(name, "content of "+name); err != nil {
+		if err := put(t, b, name, "content of "+name); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := put("a/b", "other"); !errors.Is(err, snapshot.ErrExists) {
+	if err := put(t, b, "a/b", "other"); !errors.Is(err, snapshot.ErrExists) {
 		t.Errorf("a name that is taken: %v", err)
 	}
 	r, o, err := b.Open(ctx, "a/b")
@@ -71,12 +72,18 @@ func Run(t *testing.T, b snapshot.Bucket) {
 	if got := names(t, b, "a/", ""); !slices.Equal(got, []string{"a/b-1", "a/c/d"}) {
 		t.Errorf("after deleting: %q", got)
 	}
-	// Several callers create the same name, and exactly one succeeds.
+	checkConcurrentCreates(t, b)
+	checkInvalidRequests(t, b)
+}
+
+// checkConcurrentCreates lets several callers create the same name. Exactly one must succeed.
+func checkConcurrentCreates(t *testing.T, b snapshot.Bucket) {
+	t.Helper()
 	var won atomic.Int32
 	var wg sync.WaitGroup
 	for i := range 8 {
 		wg.Go(func() {
-			switch err := put("race", strings.Repeat("x", 1000+i)); {
+			switch err := put(t, b, "race", strings.Repeat("x", 1000+i)); {
 			case err == nil:
 				won.Add(1)
 			case !errors.Is(err, snapshot.ErrExists):
@@ -88,6 +95,12 @@ func Run(t *testing.T, b snapshot.Bucket) {
 	if won.Load() != 1 {
 		t.Errorf("%d created one name", won.Load())
 	}
+}
+
+// checkInvalidRequests checks that a failed request leaves no object.
+func checkInvalidRequests(t *testing.T, b snapshot.Bucket) {
+	t.Helper()
+	ctx := t.Context()
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	if err := b.Create(ended, "late", 4, strings.NewReader("late")); err == nil || errors.Is(err, snapshot.ErrExists) {
@@ -104,7 +117,7 @@ func Run(t *testing.T, b snapshot.Bucket) {
 	}
 	for _, bad := range []string{"", "/", "/a", "a/", "a//b", "../x", "a/../b", "a/.", ".hidden", "a/.b", "a b", "a\x00", "a\n", "ä", "a?b", "a%2fb", "a\\b", strings.Repeat("a", 1025)} {
 		_, _, openErr := b.Open(ctx, bad)
-		for what, err := range map[string]error{"created": put(bad, "x"), "opened": openErr, "deleted": b.Delete(ctx, bad)} {
+		for what, err := range map[string]error{"created": put(t, b, bad, "x"), "opened": openErr, "deleted": b.Delete(ctx, bad)} {
 			if !errors.Is(err, snapshot.ErrInvalidName) {
 				t.Errorf("%.20q is %s: %v", bad, what, err)
 			}

@@ -103,23 +103,7 @@ func (m *listMerger) signal() {
 func (m *listMerger) wait(ctx context.Context) error {
 	began := time.Now()
 	for {
-		waits := 0
-		m.lists = slices.DeleteFunc(m.lists, func(l *backendListing) bool {
-			if !l.hasHead && !l.done {
-				select {
-				case o, ok := <-l.next:
-					if l.head, l.hasHead, l.done = o, ok, !ok; l.done && ctx.Err() == nil {
-						l.from.recordResult(nil)
-					}
-				default:
-					waits++
-				}
-			}
-			if l.hasHead && l.head.err != nil && ctx.Err() == nil {
-				m.drop(l, l.head.err)
-			}
-			return l.hasHead && l.head.err != nil
-		})
+		waits := m.poll(ctx)
 		limit := idleTimeout
 		if len(m.lists)-waits >= m.needed {
 			limit = stragglerGrace
@@ -148,6 +132,28 @@ func (m *listMerger) wait(ctx context.Context) error {
 		}
 		late.Stop()
 	}
+}
+
+// poll reads the next object of each list that has one ready, and removes the lists that failed. It returns
+// the number of lists that have to be waited for.
+func (m *listMerger) poll(ctx context.Context) (waits int) {
+	m.lists = slices.DeleteFunc(m.lists, func(l *backendListing) bool {
+		if !l.hasHead && !l.done {
+			select {
+			case o, ok := <-l.next:
+				if l.head, l.hasHead, l.done = o, ok, !ok; l.done && ctx.Err() == nil {
+					l.from.recordResult(nil)
+				}
+			default:
+				waits++
+			}
+		}
+		if l.hasHead && l.head.err != nil && ctx.Err() == nil {
+			m.drop(l, l.head.err)
+		}
+		return l.hasHead && l.head.err != nil
+	})
+	return waits
 }
 
 func (m *listMerger) drop(l *backendListing, err error) {

@@ -27,24 +27,13 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 	}
 	results := make(chan result)
 	failed := make([]error, 0, len(list))
-	started, under := 0, 0
+	started, inFlight := 0, 0
 	start := func() {
 		address := list[started]
 		started++
-		under++
+		inFlight++
 		go func() {
-			c, err := p.dialAt(ctx, id, address, alpn)
-			if err == nil && alpn == alpnRaft {
-				end := context.AfterFunc(ctx, func() { _ = c.Close() })
-				err = p.sendHello(c)
-				if !end() && err == nil {
-					err = ctx.Err()
-				}
-				if err != nil {
-					_ = c.Close()
-					err = fmt.Errorf("peer %s at %s: %w", id, address, err)
-				}
-			}
+			c, err := p.dialAndGreet(ctx, id, address, alpn)
 			results <- result{c, address, err}
 		}()
 	}
@@ -59,13 +48,13 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 			start()
 			continue
 		case r := <-results:
-			under--
+			inFlight--
 			if r.err == nil {
 				if alpn == alpnRaft { // the peer has confirmed that it belongs to this cluster
 					p.directory.RecordAddress(id, r.address)
 				}
 				go func() { // waits for the other attempts, which ctx ends
-					for range under {
+					for range inFlight {
 						if late := <-results; late.err == nil {
 							_ = late.c.Close()
 						}
@@ -77,11 +66,29 @@ func (p *Mux) dial(ctx context.Context, id, alpn string) (*Conn, error) {
 			switch {
 			case started < len(list):
 				start()
-			case under == 0:
+			case inFlight == 0:
 				return nil, errors.Join(failed...)
 			}
 		}
 	}
+}
+
+// dialAndGreet connects to the peer id at the address. On a connection for Raft, it also sends the hello.
+func (p *Mux) dialAndGreet(ctx context.Context, id, address, alpn string) (*Conn, error) {
+	c, err := p.dialAt(ctx, id, address, alpn)
+	if err != nil || alpn != alpnRaft {
+		return c, err
+	}
+	stop := context.AfterFunc(ctx, func() { _ = c.Close() })
+	err = p.sendHello(c)
+	if !stop() && err == nil {
+		err = ctx.Err()
+	}
+	if err != nil {
+		_ = c.Close()
+		return nil, fmt.Errorf("peer %s at %s: %w", id, address, err)
+	}
+	return c, nil
 }
 
 // ProbeAddress returns nil when the peer id answers at the address, and belongs to this cluster.
