@@ -83,7 +83,7 @@ func TestSlowCreateUnderFaults(t *testing.T) {
 			if !slices.ContainsFunc(tc.want, func(want error) bool { return errors.Is(err, want) }) {
 				t.Errorf("%v, want one of %v", err, tc.want)
 			}
-			if tc.fault == s3server.ClockSkewed && !strings.Contains(err.Error(), "clocks") {
+			if tc.fault == s3server.ClockSkewed && !strings.Contains(err.Error(), "clock skew") {
 				t.Errorf("it does not speak of clocks: %v", err)
 			}
 			if hit, _ := p.Hits(); hit == 0 || tc.times == 0 && hit > 4 {

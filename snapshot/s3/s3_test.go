@@ -164,7 +164,7 @@ func TestSlowBucket(t *testing.T) {
 	t.Run("gigabytes", func(t *testing.T) {
 		t.Parallel()
 		b := open(t, s.Bucket(t, "gigabytes"))
-		if err := b.Create(t.Context(), "x", s3.MaxObjectBytes+1, nothing(s3.MaxObjectBytes+1)); err == nil || !strings.Contains(err.Error(), "in one piece") {
+		if err := b.Create(t.Context(), "x", s3.MaxObjectBytes+1, nothing(s3.MaxObjectBytes+1)); err == nil || !strings.Contains(err.Error(), "single PUT") {
 			t.Error(err)
 		}
 	})
