@@ -210,77 +210,103 @@ func (c *Client) do(ctx context.Context, method, route string, body []byte, resp
 	return err
 }
 
-// doWithRetry sends a request to one peer after another, until one answers or the time is up. changes says
-// whether the request can change something. maybeApplied reports whether it may have done so in an attempt
-// whose outcome is unknown.
-func (c *Client) doWithRetry(ctx context.Context, method, route string, body []byte, response any, writeID string, changes bool) (maybeApplied bool, _ error) {
+// doWithRetry sends a request to one peer after another, until one responds or the time is up. isWrite says whether the
+// request can change something. maybeApplied reports whether it may have done so in an attempt whose outcome is unknown.
+func (c *Client) doWithRetry(ctx context.Context, method, route string, body []byte, response any, writeID string, isWrite bool) (maybeApplied bool, _ error) {
 	ctx, cancel := c.withDefaultTimeout(ctx)
 	defer cancel()
+	state := callState{client: c, writeID: writeID, isWrite: isWrite}
 	var peerErr, transportErr error // last error of a peer, and last error of an attempt: both say more than a timeout
 	first := int(c.preferred.Load())
 	for try, retries := 0, c.newRetrier(); ; try++ {
 		at := (first + try) % len(c.peers)
-		mark := ""
-		if maybeApplied && writeID != "" {
-			mark = types.WriteIDRetry
-		}
-		status, got, err := c.attempt(ctx, c.peers[at], method, route, body, writeID+mark)
-		if err == nil && status == http.StatusOK {
-			if at != first {
-				c.preferred.Store(uint32(at))
-			}
-			if json.Unmarshal(got, response) == nil {
-				return maybeApplied, nil
-			}
-			err := secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
-			if changes { // the change was probably made
-				return true, outcomeUnknownError(err)
-			}
-			return false, err
-		}
-		if err == nil {
-			err = c.responseError(status, got)
-			peerErr = err
-		} else {
-			maybeApplied = maybeApplied || changes && !errors.Is(err, errNotSent)
+		status, got, err := c.attempt(ctx, c.peers[at], method, route, body, state.writeIDHeader())
+		switch {
+		case err != nil:
+			state.maybeApplied = state.maybeApplied || isWrite && !errors.Is(err, errNotSent)
 			if ctx.Err() == nil {
 				transportErr = err
 			}
-		}
-		switch secret.CodeOf(err) {
-		case secret.CodeForeignToken: // the cluster was restored, and the token is from before
-			c.session.reset()
-		case secret.CodeOutcomeUnknown:
-			maybeApplied = maybeApplied || changes
-			if isWriteIDExpired(err) {
-				return maybeApplied, outcomeUnknownError(err)
-			}
-		case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded:
-		case secret.CodeExpired: // the cluster applied many writes since the last call
-			if maybeApplied {
-				return true, outcomeUnknownError(err)
-			}
-			writeID = c.newWriteID() // the response contained a newer index
+		case status != http.StatusOK:
+			err = c.responseError(status, got)
+			peerErr = err
 		default:
-			if writeID == "" {
-				return maybeApplied, err
+			if at != first {
+				c.preferred.Store(uint32(at))
 			}
-			if maybeApplied && !isSettled(err) { // the refusal of this attempt says nothing about an earlier one
-				return true, outcomeUnknownError(err)
-			}
-			return false, err
+			err = state.decode(got, response)
+			return state.maybeApplied, err
+		}
+		if err := state.finalError(err); err != nil {
+			return state.maybeApplied, err
 		}
 		if !errors.Is(ctx.Err(), context.Canceled) { // the next call must not begin with a peer that does not serve
 			c.preferred.CompareAndSwap(uint32(at), uint32((at+1)%len(c.peers)))
 		}
 		if !retries.wait(ctx) {
 			err = cmp.Or(peerErr, transportErr, err)
-			if maybeApplied {
+			if state.maybeApplied {
 				return true, outcomeUnknownError(err)
 			}
 			return false, unavailableError(err)
 		}
 	}
+}
+
+// callState is what a call knows from its attempts so far.
+type callState struct {
+	client       *Client
+	writeID      string // empty for a read, and for a write that may be repeated
+	isWrite      bool
+	maybeApplied bool // an attempt may have changed something
+}
+
+func (s *callState) writeIDHeader() string {
+	if s.maybeApplied && s.writeID != "" {
+		return s.writeID + types.WriteIDRetry
+	}
+	return s.writeID
+}
+
+// decode reads the body of a successful response.
+func (s *callState) decode(body []byte, response any) error {
+	switch {
+	case json.Unmarshal(body, response) == nil:
+		return nil
+	case s.isWrite: // the change was probably made
+		s.maybeApplied = true
+		return outcomeUnknownError(undecodableError())
+	}
+	return undecodableError()
+}
+
+// finalError takes the error of an attempt. It returns the error of the whole call, or nil if a retry may succeed.
+func (s *callState) finalError(err error) error {
+	switch secret.CodeOf(err) {
+	case secret.CodeSealed, secret.CodeUnavailable, secret.CodeOverloaded:
+	case secret.CodeForeignToken: // the cluster was restored, and the token is from before
+		s.client.session.reset()
+	case secret.CodeOutcomeUnknown:
+		s.maybeApplied = s.maybeApplied || s.isWrite
+		if isWriteIDExpired(err) {
+			return outcomeUnknownError(err)
+		}
+	case secret.CodeExpired: // the cluster applied many writes since the last call
+		if s.maybeApplied {
+			return outcomeUnknownError(err)
+		}
+		s.writeID = s.client.newWriteID() // the response contained a newer index
+	default:
+		if s.writeID == "" {
+			return err
+		}
+		if s.maybeApplied && !isSettled(err) { // the refusal of this attempt says nothing about an earlier one
+			return outcomeUnknownError(err)
+		}
+		s.maybeApplied = false
+		return err
+	}
+	return nil
 }
 
 // minAttemptTimeout is the least time that a peer gets for a response, if the caller has that much. The

@@ -107,7 +107,7 @@ func (c *Client) attemptRestore(ctx context.Context, peer string, body []byte, p
 		watchdog.Reset(stallTimeout)
 		var line types.RestoreEvent
 		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
-			return plan, true, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+			return plan, true, undecodableError()
 		}
 		switch {
 		case line.Plan != nil:

@@ -44,7 +44,7 @@ func (c *Client) GetValues(ctx context.Context, path string, version secret.Vers
 	}
 	values, err := secret.ParseValues(response.Values, response.Binary)
 	if err != nil {
-		return nil, response, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+		return nil, response, undecodableError()
 	}
 	return values, response, nil
 }

@@ -6,7 +6,6 @@ import (
 	"net/http"
 
 	"github.com/spike-ha/spike-ha/api/types"
-	"github.com/spike-ha/spike-ha/secret"
 )
 
 // Status returns the state of the cluster. It prefers a peer that knows a leader. The response of
@@ -47,7 +46,7 @@ func (c *Client) StatusOf(ctx context.Context, peer int) (status types.Status, e
 	case code != http.StatusOK:
 		return status, c.responseError(code, body)
 	case json.Unmarshal(body, &status) != nil:
-		return status, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+		return status, undecodableError()
 	}
 	return status, nil
 }
@@ -62,7 +61,7 @@ func (c *Client) Health(ctx context.Context, peer int) (types.Health, error) {
 	case code == http.StatusForbidden: // other statuses describe the health
 		return health, c.responseError(code, body)
 	case json.Unmarshal(body, &health) != nil:
-		return health, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+		return health, undecodableError()
 	}
 	return health, nil
 }

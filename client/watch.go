@@ -94,7 +94,7 @@ func (w *Watcher) poll(ctx context.Context) (response types.WatchResponse, err e
 				c.preferred.Store(uint32(at))
 			}
 			if json.Unmarshal(got, &response) != nil || response.Index < w.request.After {
-				return response, secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+				return response, undecodableError()
 			}
 			return response, nil
 		}

@@ -7,7 +7,7 @@ import (
 
 // The cluster of docs/containers.md serves from the images of a release, without rights. A peer whose
 // container was removed comes back with its data.
-func TestContainers(t *testing.T) {
+func TestDeployContainers(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("podman"); err != nil {
 		t.Skip("SKIPPED: the images are run only where podman is installed")

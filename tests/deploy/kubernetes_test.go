@@ -9,7 +9,7 @@ import (
 // deleted, the release is restarted and grows, a volume is lost, and the release shrinks. Each time at
 // most one command of the page is needed, and no acknowledged write is lost. In the end, the plain manifest
 // of a release makes another cluster.
-func TestKubernetes(t *testing.T) {
+func TestDeployKubernetes(t *testing.T) {
 	programs := os.Getenv("SPIKE_TEST_KUBERNETES")
 	if programs == "" {
 		t.Skip("SKIPPED: 'make test-kubernetes' builds what this needs")

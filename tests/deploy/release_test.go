@@ -11,7 +11,7 @@ import (
 )
 
 // A release has the same bytes each time, and what it packs runs.
-func TestRelease(t *testing.T) {
+func TestDeployRelease(t *testing.T) {
 	t.Parallel()
 	const version = "v0.0.1"
 	var sums [2][]byte

@@ -9,7 +9,7 @@ import (
 
 // The cluster of docs/systemd.md gets its identities from real SPIRE, as docs/spire.md sets it up. It outlives a
 // restart of the agent, and an entry that would make a peer another program.
-func TestSPIRE(t *testing.T) {
+func TestDeploySPIRE(t *testing.T) {
 	t.Parallel()
 	var programs []string
 	for _, program := range []string{"spire-server", "spire-agent"} {

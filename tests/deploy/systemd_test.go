@@ -12,7 +12,7 @@ for peer in a b c; do serves $peer; done
 
 // The cluster of docs/systemd.md serves under a real systemd, from the units that users get. A peer that is killed or
 // stands still comes back, and one with damaged data stays down.
-func TestSystemd(t *testing.T) {
+func TestDeploySystemd(t *testing.T) {
 	t.Parallel()
 	inMachine(t, prepare(t), commands(t, "systemd.md")+serves+`
 if spikectl status | grep -E 'ALARM.*(memory|identity)'; then exit 1; fi
@@ -41,7 +41,7 @@ for unit in deploy/systemd/*@.service; do systemd-analyze security --offline=yes
 }
 
 // The same cluster serves from the Debian package of a release.
-func TestPackage(t *testing.T) {
+func TestDeployPackage(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("dpkg"); err != nil {
 		t.Skip("SKIPPED: the package is installed only where dpkg is")

@@ -114,7 +114,7 @@ func attackAll() int {
 	case *tier == "smoke":
 		s.runNemeses(ctx, smokeNemeses)
 	case *tier == "full":
-		s.runNemeses(ctx, allRowNemeses()) // "make test-all" runs the end-to-end tests of the rows
+		s.runNemeses(ctx, allRowNemeses()) // "make test-slow" runs the end-to-end tests of the rows
 	default:
 		s.soak(ctx, *soak)
 	}

@@ -30,7 +30,7 @@ func TestDeadlineExtendsWhileSocketDrains(t *testing.T) {
 	const timeout, size = time.Second, 1 << 20
 	go func() {
 		for left := int64(size); left > 0; left -= size / 16 {
-			time.Sleep(timeout / 4) // the narrow link: bytes move four times within the patience
+			time.Sleep(timeout / 4) // the narrow link: bytes move four times within the timeout
 			_, _ = io.CopyN(io.Discard, other, size/16)
 		}
 		_, _ = other.Write([]byte("taken"))

@@ -77,3 +77,7 @@ func isWriteIDExpired(err error) bool {
 	var e *secret.Error
 	return errors.As(err, &e) && e.Reason == secret.ReasonExpired
 }
+
+func undecodableError() error {
+	return secret.Errorf(secret.CodeInternal, "cannot decode the peer's response; check that client and peers run compatible versions")
+}
