@@ -41,7 +41,7 @@ func runFakeBackend() {
 // runFakeGateway reads the stores from Nexus, connects to each, and then serves its two ports.
 func runFakeGateway() {
 	ctx := context.Background()
-	nexus, _, err := localcluster.NewClient(ctx, flagValue("socket"), strings.Split(flagValue("address"), ","))
+	nexus, _, err := localcluster.NewClient(ctx, flagValue("endpoint-socket"), strings.Split(flagValue("address"), ","))
 	orExit(nexus, err)
 	control := &fakeAdminAPI{}
 	for _, name := range []string{"ch-1", "de-1", "de-2", "fr-1", "us-1"} {
@@ -60,7 +60,7 @@ func runFakeGateway() {
 			Provider: fields["provider"], Region: fields["region"], Country: fields["country"], Blobs: 2})
 	}
 	go http.ListenAndServeTLS(flagValue("listen"), flagValue("tls-cert"), flagValue("tls-key"), nil)
-	source := orExit(identity.Open(ctx, identity.Options{Socket: flagValue("socket")}))
+	source := orExit(identity.Open(ctx, identity.Options{Socket: flagValue("endpoint-socket")}))
 	config := source.Server(func(spiffeid.ID) error { return nil })
 	log.Fatal(http.Serve(orExit(tls.Listen("tcp", flagValue("control-listen"), config)), control))
 }
