@@ -205,16 +205,21 @@ func verifyAuditArchive(c *cli.Context) error {
 			row.selectedAnchor = logs[0].Anchor
 		}
 	}
+	err = printResult(c, document, func(w io.Writer) { document.print(w) })
+	return exitStatusForFindings(err, document.countFindings())
+}
+
+// countFindings returns the number of problems in all logs.
+func (d auditArchiveReport) countFindings() int {
 	found := 0
-	for _, p := range document.Peers {
+	for _, p := range d.Peers {
 		for _, r := range []*audit.Report{p.Archived, p.Local} {
 			if r != nil {
 				found += len(r.Findings)
 			}
 		}
 	}
-	err = printResult(c, document, func(w io.Writer) { document.print(w) })
-	return exitStatusForFindings(err, found)
+	return found
 }
 
 func (d auditArchiveReport) print(w io.Writer) {

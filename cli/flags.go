@@ -16,12 +16,7 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 	if len(args) > 0 && args[len(args)-1] == "--generate-bash-completion" {
 		return args, nil // the library looks for it at the end
 	}
-	type level struct {
-		name  string
-		flags []cli.Flag
-		given []string
-	}
-	levels := []level{{flags: append([]cli.Flag{cli.HelpFlag}, app.Flags...)}}
+	levels := []commandLevel{{flags: append([]cli.Flag{cli.HelpFlag}, app.Flags...)}}
 	commands := app.Commands
 	var arguments []string
 	values := map[cli.Flag]string{}
@@ -33,7 +28,7 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 		}
 		if len(arg) < 2 || arg[0] != '-' {
 			if next := findCommand(commands, arg); next != nil && len(arguments) == 0 {
-				levels = append(levels, level{name: arg, flags: append([]cli.Flag{cli.HelpFlag}, next.Flags...)})
+				levels = append(levels, commandLevel{name: arg, flags: append([]cli.Flag{cli.HelpFlag}, next.Flags...)})
 				commands = next.Subcommands
 			} else {
 				arguments = append(arguments, arg)
@@ -61,6 +56,18 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 			values[flag] = value
 		}
 	}
+	return joinLevels(levels, arguments), nil
+}
+
+// commandLevel is one command of a command line, with the flags that it knows and the words that it gets.
+type commandLevel struct {
+	name  string
+	flags []cli.Flag
+	given []string
+}
+
+// joinLevels returns a command line in which each command is followed by its flags.
+func joinLevels(levels []commandLevel, arguments []string) []string {
 	var out []string
 	for k, l := range levels {
 		if k > 0 {
@@ -71,7 +78,7 @@ func reorderFlags(app *cli.App, args []string) ([]string, error) {
 	if len(arguments) > 0 {
 		out = append(append(out, "--"), arguments...)
 	}
-	return out, nil
+	return out
 }
 
 // takesOneValue reports whether a second value of the flag would replace the first.

@@ -37,18 +37,7 @@ func operatorCommand() *cli.Command {
 				&cli.BoolFlag{Name: "x25519", Usage: "generate a plain X25519 key, for tools that do not support the post-quantum hybrid"},
 			},
 			Action: generateRecoveryKey},
-		{Name: "recover", Usage: "export recovery shares as files, each encrypted to one recipient (role recover)",
-			Description: "With fewer recipients than shares, shares are assigned round-robin. Each file names its cluster and share set\nin plain text. After a rekey the files no longer unseal the cluster, so export new ones.",
-			Flags: []cli.Flag{
-				&cli.StringFlag{Name: "out", Aliases: []string{"o"}, EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"}, Usage: "`DIRECTORY` for the files (default: ~/.spike/recover)"},
-				&cli.StringSliceFlag{Name: "recipient", Aliases: []string{"r"}, Usage: "public `KEY` of an operator, age1…; may be repeated"},
-				&cli.StringFlag{Name: "recipients-file", Usage: "`FILE` of public keys, one per line"},
-				&cli.BoolFlag{Name: "one-holder", Usage: "allow one recipient or passphrase to hold enough shares to rebuild the root key"},
-				&cli.BoolFlag{Name: "passphrase", Usage: "encrypt each share with its own passphrase instead of a key; prompted for, or read from --passphrase-file"},
-				passphraseFileFlag("one line for each share"),
-				&cli.BoolFlag{Name: "plaintext", Usage: "write unencrypted shares in SPIKE's format, spike:NUMBER:HEX; requires the setting 'wire_recovery'"},
-			},
-			Action: withClient(exportRecoveryShares)},
+		operatorRecoverCommand(),
 		{Name: "restore", Usage: "submit one recovery share (role restore); repeat with other shares until the cluster is restored", ArgsUsage: "[FILE]",
 			Description: "FILE is a recovery file, or holds a share in SPIKE's format; the default is standard input. The share\nis decrypted locally, verified individually by the cluster, and collected in memory by the leader.",
 			Flags: []cli.Flag{
@@ -57,6 +46,21 @@ func operatorCommand() *cli.Command {
 			},
 			Action: withClient(restoreShare)},
 	}}
+}
+
+func operatorRecoverCommand() *cli.Command {
+	return &cli.Command{Name: "recover", Usage: "export recovery shares as files, each encrypted to one recipient (role recover)",
+		Description: "With fewer recipients than shares, shares are assigned round-robin. Each file names its cluster and share set\nin plain text. After a rekey the files no longer unseal the cluster, so export new ones.",
+		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "out", Aliases: []string{"o"}, EnvVars: []string{"SPIKE_PILOT_RECOVERY_DIR"}, Usage: "`DIRECTORY` for the files (default: ~/.spike/recover)"},
+			&cli.StringSliceFlag{Name: "recipient", Aliases: []string{"r"}, Usage: "public `KEY` of an operator, age1…; may be repeated"},
+			&cli.StringFlag{Name: "recipients-file", Usage: "`FILE` of public keys, one per line"},
+			&cli.BoolFlag{Name: "one-holder", Usage: "allow one recipient or passphrase to hold enough shares to rebuild the root key"},
+			&cli.BoolFlag{Name: "passphrase", Usage: "encrypt each share with its own passphrase instead of a key; prompted for, or read from --passphrase-file"},
+			passphraseFileFlag("one line for each share"),
+			&cli.BoolFlag{Name: "plaintext", Usage: "write unencrypted shares in SPIKE's format, spike:NUMBER:HEX; requires the setting 'wire_recovery'"},
+		},
+		Action: withClient(exportRecoveryShares)}
 }
 
 func generateRecoveryKey(c *cli.Context) error {

@@ -149,22 +149,7 @@ func recoverFromDataDir(c *cli.Context) error {
 	if err != nil {
 		return markLocal(err)
 	}
-	var lost []string
-	for _, m := range before.Members {
-		if m.ID != here.ID && !slices.Contains(ids, m.ID) {
-			lost = append(lost, m.ID)
-		}
-	}
-	w := c.App.ErrWriter
-	fmt.Fprintf(w, "%s, which ends at entry %d of term %d, becomes the only voter of cluster %s.\n", here.ID, before.LastIndex, before.LastTerm, hex.EncodeToString(here.ClusterID[:]))
-	if len(lost) > 0 {
-		fmt.Fprintf(w, "Not listed, so permanently lost: %s. Writes that those peers acknowledged after that entry are gone.\n", strings.Join(lost, ", "))
-	}
-	if r.Force {
-		for _, line := range describeForcedLosses(before, r.OtherReports, ids) {
-			fmt.Fprintln(w, line)
-		}
-	}
+	lost, w := printRecoveryPlan(c.App.ErrWriter, r, before, ids), c.App.ErrWriter
 	if r.DryRun {
 		fmt.Fprintln(w, "Nothing was changed (--dry-run).")
 	} else {
@@ -189,6 +174,27 @@ func recoverFromDataDir(c *cli.Context) error {
 			fmt.Fprintf(w, "Recovered: incarnation %d. Start %s; then join the others, each with raft/ moved out of its data directory and audit/ left there: 'spikectl cluster join ID HOST:PORT'\n", incarnation, here.ID)
 		}
 	})
+}
+
+// printRecoveryPlan prints what a recovery keeps and loses. It returns the members that are not among the
+// survivors ids.
+func printRecoveryPlan(w io.Writer, r node.RecoverOptions, before cluster.DataDirReport, ids []string) []string {
+	var lost []string
+	for _, m := range before.Members {
+		if m.ID != before.ID && !slices.Contains(ids, m.ID) {
+			lost = append(lost, m.ID)
+		}
+	}
+	fmt.Fprintf(w, "%s, which ends at entry %d of term %d, becomes the only voter of cluster %s.\n", before.ID, before.LastIndex, before.LastTerm, hex.EncodeToString(before.ClusterID[:]))
+	if len(lost) > 0 {
+		fmt.Fprintf(w, "Not listed, so permanently lost: %s. Writes that those peers acknowledged after that entry are gone.\n", strings.Join(lost, ", "))
+	}
+	if r.Force {
+		for _, line := range describeForcedLosses(before, r.OtherReports, ids) {
+			fmt.Fprintln(w, line)
+		}
+	}
+	return lost
 }
 
 // collectSurvivorReports returns the reports of the other survivors, from files and from their APIs.

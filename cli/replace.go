@@ -58,6 +58,16 @@ func replaceMember(c *cli.Context, dial dialer) error {
 	if err != nil {
 		return err
 	}
+	if err := r.run(ctx, c, cl); err != nil {
+		return err
+	}
+	return printResult(c, map[string]any{"removed": r.oldID, "member": r.newID, "voter": r.wantVoter, "done": true}, func(io.Writer) {
+		fmt.Fprintf(c.App.ErrWriter, "%s has replaced %s; stop %s if it is running, and keep its audit log\n", r.newID, r.oldID, r.oldID)
+	})
+}
+
+// run takes one step after the other, until the replacement is complete.
+func (r *memberReplacement) run(ctx context.Context, c *cli.Context, cl *client.Client) error {
 	said := ""
 	var late error // error to report when the time is up
 	for {
@@ -71,7 +81,7 @@ func replaceMember(c *cli.Context, dial dialer) error {
 			return withRoleHint(err, "superuser")
 		}
 		if step.do == nil {
-			break
+			return nil
 		}
 		if step.message != said {
 			said = step.message
@@ -100,9 +110,6 @@ func replaceMember(c *cli.Context, dial dialer) error {
 			return late
 		}
 	}
-	return printResult(c, map[string]any{"removed": r.oldID, "member": r.newID, "voter": r.wantVoter, "done": true}, func(io.Writer) {
-		fmt.Fprintf(c.App.ErrWriter, "%s has replaced %s; stop %s if it is running, and keep its audit log\n", r.newID, r.oldID, r.oldID)
-	})
 }
 
 // memberReplacement describes the goal of a replacement.

@@ -26,10 +26,35 @@ func secretCommand() *cli.Command {
 	versions := func(usage string) cli.Flag {
 		return &cli.StringFlag{Name: "versions", Aliases: []string{"v"}, Usage: "comma-separated version `NUMBERS`; " + usage}
 	}
-	yes := &cli.BoolFlag{Name: "yes", Aliases: []string{"y"}, Usage: "skip the confirmation prompt"}
 	return &cli.Command{Name: "secret", Usage: "read and write secrets", Subcommands: []*cli.Command{
-		{Name: "put", Usage: "write a new version of a secret", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
-			Description: `KEY=VALUE   the value itself; others on this machine can see a command line
+		secretPutCommand(),
+		{Name: "patch", Usage: "change some keys of a secret, and keep the others", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
+			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. Requires permission to read the secret.",
+			Flags:       []cli.Flag{fromFlag()},
+			Action:      withClient(patchSecret)},
+		secretGetCommand(),
+		{Name: "list", Usage: "list the paths of secrets", ArgsUsage: "[PREFIX]",
+			Description: "With --folders, 'list PREFIX/' shows one level, like a directory.",
+			Flags:       []cli.Flag{&cli.BoolFlag{Name: "folders", Usage: "list one level only; deeper paths are shown as folders, with a trailing slash"}},
+			Action:      withClient(listSecrets)},
+		secretMetadataCommand(),
+		{Name: "delete", Usage: "soft-delete versions of a secret; they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
+			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo remove a secret permanently, purge it.",
+			Action:      withClient(changeVersionsAction("deleted", (*client.Client).Delete))},
+		{Name: "undelete", Usage: "make deleted versions readable again", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
+			Action: withClient(changeVersionsAction("undeleted", (*client.Client).Undelete))},
+		{Name: "destroy", Usage: "remove the contents of versions permanently", ArgsUsage: "PATH", Flags: []cli.Flag{versions("0 is the newest one"), yesFlag()},
+			Action: withClient(destroyVersions)},
+		{Name: "purge", Usage: "remove a secret with all its versions and metadata", ArgsUsage: "PATH", Flags: []cli.Flag{yesFlag()},
+			Action: withClient(purgeSecret)},
+		transactCommand(),
+		watchCommand(),
+	}}
+}
+
+func secretPutCommand() *cli.Command {
+	return &cli.Command{Name: "put", Usage: "write a new version of a secret", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
+		Description: `KEY=VALUE   the value itself; others on this machine can see a command line
 KEY=@FILE   the contents of a file, byte for byte
 KEY=-       standard input, without the newline at the end of a text
 KEY:=@FILE  JSON, such as a number or an object, from a file; KEY:=- and KEY:=VALUE likewise
@@ -39,42 +64,28 @@ are not named. On a terminal it asks before keys are dropped. A value that begin
 with @, or is -, comes from a file or from standard input.
 
 ` + fromFlagHelp,
-			Flags:  []cli.Flag{fromFlag(), &cli.Uint64Flag{Name: "cas", DefaultText: "no check", Usage: "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)"}, yes},
-			Action: withClient(putSecret)},
-		{Name: "patch", Usage: "change some keys of a secret, and keep the others", ArgsUsage: "PATH [--from FILE] KEY=VALUE|KEY=@FILE|KEY=-...",
-			Description: "Values have the same syntax as for 'put'. Concurrent changes to other keys are kept. Requires permission to read the secret.",
-			Flags:       []cli.Flag{fromFlag()},
-			Action:      withClient(patchSecret)},
-		{Name: "get", Usage: "read a secret, or one key of it", ArgsUsage: "PATH [KEY]",
-			Description: "One key's value is written byte for byte to a file or a pipe. On a terminal, a newline follows it.",
-			Flags:       append(exportFlags(), &cli.Uint64Flag{Name: "version", Aliases: []string{"v"}, DefaultText: "the current one", Usage: "`NUMBER` of the version"}),
-			Action:      withClient(getSecret)},
-		{Name: "list", Usage: "list the paths of secrets", ArgsUsage: "[PREFIX]",
-			Description: "With --folders, 'list PREFIX/' shows one level, like a directory.",
-			Flags:       []cli.Flag{&cli.BoolFlag{Name: "folders", Usage: "list one level only; deeper paths are shown as folders, with a trailing slash"}},
-			Action:      withClient(listSecrets)},
-		{Name: "metadata", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata), Subcommands: []*cli.Command{
-			{Name: "get", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata)}, // SPIKE's form
-			{Name: "set", Usage: "change the settings or the custom metadata of a secret", ArgsUsage: "PATH [KEY=VALUE...]",
-				Description: "KEY=VALUE is metadata of your own, such as owner=team-a. The secret need not have a value yet.\nEvery caller that may read the secret can read all its metadata.",
-				Flags: []cli.Flag{
-					&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
-					&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: use the cluster's setting)"},
-					&cli.BoolFlag{Name: "cas-required", Usage: "refuse a 'put' without --cas; --cas-required=false allows it again"},
-					&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written or undeleted from now on after this `DURATION`, such as 720h (0: never)"}},
-				Action: withClient(setMetadata)}}},
-		{Name: "delete", Usage: "soft-delete versions of a secret; they can be undeleted", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
-			Description: "When the newest version is deleted, 'get' says so. Older versions can still be read by number.\nTo remove a secret permanently, purge it.",
-			Action:      withClient(changeVersionsAction("deleted", (*client.Client).Delete))},
-		{Name: "undelete", Usage: "make deleted versions readable again", ArgsUsage: "PATH", Flags: []cli.Flag{versions("the newest one by default")},
-			Action: withClient(changeVersionsAction("undeleted", (*client.Client).Undelete))},
-		{Name: "destroy", Usage: "remove the contents of versions permanently", ArgsUsage: "PATH", Flags: []cli.Flag{versions("0 is the newest one"), yes},
-			Action: withClient(destroyVersions)},
-		{Name: "purge", Usage: "remove a secret with all its versions and metadata", ArgsUsage: "PATH", Flags: []cli.Flag{yes},
-			Action: withClient(purgeSecret)},
-		transactCommand(),
-		watchCommand(),
-	}}
+		Flags:  []cli.Flag{fromFlag(), &cli.Uint64Flag{Name: "cas", DefaultText: "no check", Usage: "check-and-set: write only if the current version is `VERSION` (0: the secret must not exist)"}, yesFlag()},
+		Action: withClient(putSecret)}
+}
+
+func secretGetCommand() *cli.Command {
+	return &cli.Command{Name: "get", Usage: "read a secret, or one key of it", ArgsUsage: "PATH [KEY]",
+		Description: "One key's value is written byte for byte to a file or a pipe. On a terminal, a newline follows it.",
+		Flags:       append(exportFlags(), &cli.Uint64Flag{Name: "version", Aliases: []string{"v"}, DefaultText: "the current one", Usage: "`NUMBER` of the version"}),
+		Action:      withClient(getSecret)}
+}
+
+func secretMetadataCommand() *cli.Command {
+	return &cli.Command{Name: "metadata", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata), Subcommands: []*cli.Command{
+		{Name: "get", Usage: "show the versions and settings of a secret", ArgsUsage: "PATH", Action: withClient(showSecretMetadata)}, // SPIKE's form
+		{Name: "set", Usage: "change the settings or the custom metadata of a secret", ArgsUsage: "PATH [KEY=VALUE...]",
+			Description: "KEY=VALUE is metadata of your own, such as owner=team-a. The secret need not have a value yet.\nEvery caller that may read the secret can read all its metadata.",
+			Flags: []cli.Flag{
+				&cli.StringSliceFlag{Name: "remove", Usage: "remove this `KEY` of the custom metadata"},
+				&cli.UintFlag{Name: "max-versions", DefaultText: "unchanged", Usage: "keep this `NUMBER` of versions (0: use the cluster's setting)"},
+				&cli.BoolFlag{Name: "cas-required", Usage: "refuse a 'put' without --cas; --cas-required=false allows it again"},
+				&cli.DurationFlag{Name: "delete-after", DefaultText: "unchanged", Usage: "delete each version that is written or undeleted from now on after this `DURATION`, such as 720h (0: never)"}},
+			Action: withClient(setMetadata)}}}
 }
 
 func putSecret(c *cli.Context, dial dialer) error {

@@ -35,21 +35,8 @@ func snapshotCommand() *cli.Command {
 		&cli.StringFlag{Name: "at", Usage: "`INDEX|TIME` to restore to; write a time as 2026-01-31T15:04:05Z (default: the newest)"},
 	)
 	restore := append(append(liveRestoreFlags(), archiveFlag(false)), reading[1:]...) // optional with --live
-	restore = append(restore,
-		&cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` to create"},
-		&cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "audit `DIRECTORY` (default: audit in the data directory)"},
-		&cli.StringFlag{Name: "id", Usage: "`ID` of the first peer of the restored cluster"},
-		&cli.StringFlag{Name: "peer-address", Usage: "`HOST:PORT` at which other peers reach that peer"},
-		&cli.BoolFlag{Name: "rehearsal", Usage: "restore into a test cluster, which never writes to an archive"},
-		yesFlag())
-	retention := append(reading[:len(reading)-2:len(reading)-2],
-		&cli.IntFlag{Name: "newest", Value: snapshot.DefaultRetention.Minimum, Usage: "`NUMBER` of newest snapshots to keep regardless of age"},
-		&cli.IntFlag{Name: "hourly", Value: snapshot.DefaultRetention.Hourly, Usage: "`NUMBER` of hourly snapshots to keep"},
-		&cli.IntFlag{Name: "daily", Value: snapshot.DefaultRetention.Daily, Usage: "`NUMBER` of daily snapshots to keep"},
-		&cli.IntFlag{Name: "weekly", Value: snapshot.DefaultRetention.Weekly, Usage: "`NUMBER` of weekly snapshots to keep"},
-		&cli.IntFlag{Name: "monthly", Value: snapshot.DefaultRetention.Monthly, Usage: "`NUMBER` of monthly snapshots to keep"},
-		&cli.BoolFlag{Name: "dry-run", Usage: "show what would be deleted, without deleting anything"},
-		yesFlag())
+	restore = append(restore, offlineRestoreFlags()...)
+	retention := append(reading[:len(reading)-2:len(reading)-2], pruneFlags()...)
 	return &cli.Command{Name: "snapshot", Usage: "manage backup archives; save, drill and schedule require a running cluster", Subcommands: append(snapshotMaintenanceCommands(), []*cli.Command{
 		{Name: "show", Usage: "show the details of a snapshot or log segment; no keys are needed", ArgsUsage: "NAME|INDEX", Flags: append(archive[:2:2], incarnation), Action: showSnapshot},
 		{Name: "list", Usage: "list the snapshots, and how far the archived log extends after each", Flags: archive, Action: listSnapshots},
@@ -63,6 +50,31 @@ func snapshotCommand() *cli.Command {
 		{Name: "restore", Usage: "restore an archive into the first peer of a new cluster, or roll back a running cluster (--live)", Flags: restore, Action: restoreAction,
 			Description: restoreDescription},
 	}...)}
+}
+
+// offlineRestoreFlags returns the flags of 'snapshot restore' without --live.
+func offlineRestoreFlags() []cli.Flag {
+	return []cli.Flag{
+		&cli.StringFlag{Name: "data-dir", EnvVars: []string{"SPIKE_DATA_DIR", "SPIKE_NEXUS_DATA_DIR"}, Usage: "data `DIRECTORY` to create"},
+		&cli.StringFlag{Name: "audit-dir", EnvVars: []string{"SPIKE_NEXUS_AUDIT_DIR"}, Usage: "audit `DIRECTORY` (default: audit in the data directory)"},
+		&cli.StringFlag{Name: "id", Usage: "`ID` of the first peer of the restored cluster"},
+		&cli.StringFlag{Name: "peer-address", Usage: "`HOST:PORT` at which other peers reach that peer"},
+		&cli.BoolFlag{Name: "rehearsal", Usage: "restore into a test cluster, which never writes to an archive"},
+		yesFlag(),
+	}
+}
+
+// pruneFlags returns the flags that only 'snapshot prune' has.
+func pruneFlags() []cli.Flag {
+	return []cli.Flag{
+		&cli.IntFlag{Name: "newest", Value: snapshot.DefaultRetention.Minimum, Usage: "`NUMBER` of newest snapshots to keep regardless of age"},
+		&cli.IntFlag{Name: "hourly", Value: snapshot.DefaultRetention.Hourly, Usage: "`NUMBER` of hourly snapshots to keep"},
+		&cli.IntFlag{Name: "daily", Value: snapshot.DefaultRetention.Daily, Usage: "`NUMBER` of daily snapshots to keep"},
+		&cli.IntFlag{Name: "weekly", Value: snapshot.DefaultRetention.Weekly, Usage: "`NUMBER` of weekly snapshots to keep"},
+		&cli.IntFlag{Name: "monthly", Value: snapshot.DefaultRetention.Monthly, Usage: "`NUMBER` of monthly snapshots to keep"},
+		&cli.BoolFlag{Name: "dry-run", Usage: "show what would be deleted, without deleting anything"},
+		yesFlag(),
+	}
 }
 
 func archiveFlag(required bool) cli.Flag {

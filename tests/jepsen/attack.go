@@ -62,25 +62,7 @@ func (r *run) attack(ctx context.Context) {
 		r.awaitHealthyPeers(ctx, f.Done, harm.Running)
 		f.End = r.recorder.Now()
 		r.checkFaultEffect(&f, harm)
-		if harm.Check != nil {
-			if err := harm.Check(ctx); err != nil {
-				r.violations = append(r.violations, fmt.Sprintf("during the fault at %s (%s): %v", f.Begin.Round(time.Millisecond), f.What, err))
-			}
-		}
-		if harm.Undo != nil {
-			limit, cancel := context.WithTimeout(ctx, startTimeout)
-			if err := harm.Undo(limit); err != nil {
-				r.problems = append(r.problems, fmt.Sprintf("%s could not be undone: %v", harm.Description, err))
-			}
-			cancel()
-		}
-		if harm.VerifyEffect != nil {
-			limit, cancel := context.WithTimeout(ctx, recoveryTimeout)
-			if err := harm.VerifyEffect(limit); err != nil {
-				r.problems = append(r.problems, fmt.Sprintf("the fault at %s did not bite: %v", f.Begin.Round(time.Millisecond), err))
-			}
-			cancel()
-		}
+		r.checkAndUndo(ctx, f, harm)
 		healed := r.recorder.Now()
 		if err := r.awaitRecovery(ctx, healed); err != nil {
 			r.violations = append(r.violations, fmt.Sprintf("after the fault at %s (%s) was over: %v", f.Begin.Round(time.Millisecond), f.What, err))
@@ -100,6 +82,29 @@ func (r *run) attack(ctx context.Context) {
 		for _, i := range slices.Concat(harm.Silenced, harm.Excused) {
 			r.silencedTime[i] += f.Recovered - f.Begin
 		}
+	}
+}
+
+// checkAndUndo makes the checks during a fault, ends the fault, and verifies that it had an effect.
+func (r *run) checkAndUndo(ctx context.Context, f report.Fault, harm nemesis.Fault) {
+	if harm.Check != nil {
+		if err := harm.Check(ctx); err != nil {
+			r.violations = append(r.violations, fmt.Sprintf("during the fault at %s (%s): %v", f.Begin.Round(time.Millisecond), f.What, err))
+		}
+	}
+	if harm.Undo != nil {
+		limit, cancel := context.WithTimeout(ctx, startTimeout)
+		if err := harm.Undo(limit); err != nil {
+			r.problems = append(r.problems, fmt.Sprintf("%s could not be undone: %v", harm.Description, err))
+		}
+		cancel()
+	}
+	if harm.VerifyEffect != nil {
+		limit, cancel := context.WithTimeout(ctx, recoveryTimeout)
+		if err := harm.VerifyEffect(limit); err != nil {
+			r.problems = append(r.problems, fmt.Sprintf("the fault at %s did not bite: %v", f.Begin.Round(time.Millisecond), err))
+		}
+		cancel()
 	}
 }
 

@@ -66,19 +66,9 @@ func forgeProcesses(ctx context.Context, only forged.Scenario, tries int, resume
 					return 3
 				}
 			}
-			for i := range void + done {
-				var found []string
-				var note error
-				if i < void {
-					note = forged.ErrInconclusive
-				}
-				if i == void+done-1 { // only the last try of a round can have found something
-					found = violations
-				}
-				if err := counts.Record(n, found, note); err != nil {
-					fmt.Fprintln(os.Stderr, err)
-					return 3
-				}
+			if err := recordRound(counts, n, done, void, violations); err != nil {
+				fmt.Fprintln(os.Stderr, err)
+				return 3
 			}
 		}
 		caught += n.Caught
@@ -92,6 +82,24 @@ func forgeProcesses(ctx context.Context, only forged.Scenario, tries int, resume
 		return 1
 	}
 	return 0
+}
+
+// recordRound counts the tries of one round.
+func recordRound(counts *forged.Counts, n *forged.Count, done, void int, violations []string) error {
+	for i := range void + done {
+		var found []string
+		var note error
+		if i < void {
+			note = forged.ErrInconclusive
+		}
+		if i == void+done-1 { // only the last try of a round can have found something
+			found = violations
+		}
+		if err := counts.Record(n, found, note); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // forgeRound makes tries with one cluster until one of them finds a violation.

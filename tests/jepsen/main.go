@@ -58,14 +58,7 @@ func attackAll() int {
 		list      = flag.Bool("list", false, "list the nemeses")
 		listRows  = flag.Bool("rows", false, "list the rows, as Markdown")
 	)
-	flag.Uint64Var(&s.seed, "seed", 0, "`SEED` of everything that is drawn; 0 draws one")
-	flag.DurationVar(&s.commonSpec.Duration, "length", 20*time.Second, "how long each run is attacked")
-	flag.IntVar(&s.parallelism, "at-once", 1, "how many runs go on side by side")
-	flag.DurationVar(&s.commonSpec.OpInterval, "pace", 8*time.Millisecond, "pause of each of the clients between two operations")
-	flag.BoolVar(&s.commonSpec.Namespaces, "namespaces", false, "give each process a network of its own, instead of a proxy to the others; needs root, ip, tc and nft")
-	flag.StringVar(&s.out, "out", "jepsen-results", "`DIRECTORY` for reports and, of runs that did not pass, data, logs and history")
-	flag.StringVar(&s.binaries, "binaries", "bin", "`DIRECTORY` of nexus and keeper")
-	flag.BoolVar(&s.resume, "resume", false, "go on with what -out has of this build: with its seed, and without the runs that have a verdict")
+	s.declareFlags()
 	flag.Parse()
 	switch {
 	case *list:
@@ -124,6 +117,18 @@ func attackAll() int {
 		return 3
 	}
 	return s.exitCode()
+}
+
+// declareFlags declares the flags that set the fields of s.
+func (s *suite) declareFlags() {
+	flag.Uint64Var(&s.seed, "seed", 0, "`SEED` of everything that is drawn; 0 draws one")
+	flag.DurationVar(&s.commonSpec.Duration, "length", 20*time.Second, "how long each run is attacked")
+	flag.IntVar(&s.parallelism, "at-once", 1, "how many runs go on side by side")
+	flag.DurationVar(&s.commonSpec.OpInterval, "pace", 8*time.Millisecond, "pause of each of the clients between two operations")
+	flag.BoolVar(&s.commonSpec.Namespaces, "namespaces", false, "give each process a network of its own, instead of a proxy to the others; needs root, ip, tc and nft")
+	flag.StringVar(&s.out, "out", "jepsen-results", "`DIRECTORY` for reports and, of runs that did not pass, data, logs and history")
+	flag.StringVar(&s.binaries, "binaries", "bin", "`DIRECTORY` of nexus and keeper")
+	flag.BoolVar(&s.resume, "resume", false, "go on with what -out has of this build: with its seed, and without the runs that have a verdict")
 }
 
 // suite runs runs in order, and several of them in parallel.

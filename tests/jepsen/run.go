@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spike-ha/spike-ha/client"
 	"github.com/spike-ha/spike-ha/internal/testutil/s3server"
 	"github.com/spike-ha/spike-ha/tests/harness"
 	"github.com/spike-ha/spike-ha/tests/jepsen/history"
@@ -114,21 +115,7 @@ func execute(ctx context.Context, cell RunSpec, binaries, out string) (*report.R
 	if err != nil {
 		return nil, err
 	}
-	// Wait until the format level is the newest that all members know.
-	err = harness.Poll(started, func() error {
-		s, err := operator.Status(started)
-		if err != nil {
-			return err
-		}
-		r.terms[0] = s.Term
-		for _, p := range s.Peers {
-			if p.FormatLevel > s.FormatLevel {
-				return fmt.Errorf("the format level is %d, %s knows %d", s.FormatLevel, p.ID, p.FormatLevel)
-			}
-		}
-		return nil
-	})
-	if err != nil {
+	if err := r.awaitFormatLevel(started, operator); err != nil {
 		return nil, err
 	}
 	r.recorder = history.NewRecorder()
@@ -142,6 +129,23 @@ func execute(ctx context.Context, cell RunSpec, binaries, out string) (*report.R
 	result := r.finishAndCheck(ctx, loads)
 	keep = result.Verdict != report.Passed && cell.Defect == ""
 	return result, nil
+}
+
+// awaitFormatLevel waits until the format level is the newest that all members know. It notes the first term.
+func (r *run) awaitFormatLevel(ctx context.Context, operator *client.Client) error {
+	return harness.Poll(ctx, func() error {
+		s, err := operator.Status(ctx)
+		if err != nil {
+			return err
+		}
+		r.terms[0] = s.Term
+		for _, p := range s.Peers {
+			if p.FormatLevel > s.FormatLevel {
+				return fmt.Errorf("the format level is %d, %s knows %d", s.FormatLevel, p.ID, p.FormatLevel)
+			}
+		}
+		return nil
+	})
 }
 
 // moveDir moves a directory, and replaces the target. The target may be on another file system.

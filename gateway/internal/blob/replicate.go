@@ -101,11 +101,7 @@ func runHedgedUploads(ctx context.Context, rule placement.Rule, transfers []*upl
 	defer timeout.Stop()
 	for {
 		if kept := chooseUploads(rule, transfers, uploadDone); kept != nil {
-			for _, t := range transfers {
-				if t.state == uploadSlow {
-					t.backend.ReportHealth(backend.HealthSlow)
-				}
-			}
+			reportSlowBackends(transfers)
 			return kept, nil
 		}
 		chosen := chooseUploads(rule, transfers, uploadNotStarted)
@@ -135,6 +131,15 @@ func runHedgedUploads(ctx context.Context, rule placement.Rule, transfers []*upl
 			}
 		case <-ctx.Done():
 			return nil, ctx.Err()
+		}
+	}
+}
+
+// reportSlowBackends lowers the health of the stores whose uploads are still late.
+func reportSlowBackends(transfers []*upload) {
+	for _, t := range transfers {
+		if t.state == uploadSlow {
+			t.backend.ReportHealth(backend.HealthSlow)
 		}
 	}
 }

@@ -42,12 +42,7 @@ type event struct {
 }
 
 func (r *Result) checkList(ops []history.Op) {
-	var longest []string
-	for _, op := range ops {
-		if l := elements(op.Out); op.F == "read" && op.Outcome == history.OK && len(l) > len(longest) {
-			longest = l
-		}
-	}
+	longest := longestRead(ops)
 	place := map[string]int{}
 	for i, e := range longest {
 		if _, twice := place[e]; twice {
@@ -73,19 +68,8 @@ func (r *Result) checkList(ops []history.Op) {
 		}
 		switch {
 		case op.F == "read" && op.Outcome == history.OK:
-			l := elements(op.Out)
-			if !slices.Equal(l, longest[:min(len(l), len(longest))]) {
-				r.addViolation("%s is no prefix of %v", formatOp(op), longest)
-			}
-			if len(l) != op.Version {
-				r.addViolation("%s: a list of %d elements after %d appends", formatOp(op), len(l), op.Version)
-			}
-			for _, e := range l {
-				if a, there := appended[e]; !there || a.Call > op.Return {
-					r.addViolation("%s has %s, which nobody had appended", formatOp(op), e)
-				}
-			}
-			events = append(events, event{op, len(l), false})
+			r.checkListRead(op, longest, appended)
+			events = append(events, event{op, len(elements(op.Out)), false})
 		case op.F == "append":
 			at, there := place[op.In]
 			switch {
@@ -105,6 +89,33 @@ func (r *Result) checkList(ops []history.Op) {
 		}
 	}
 	r.checkRealTimeOrder(events)
+}
+
+// longestRead returns the longest list that any read has seen.
+func longestRead(ops []history.Op) []string {
+	var longest []string
+	for _, op := range ops {
+		if l := elements(op.Out); op.F == "read" && op.Outcome == history.OK && len(l) > len(longest) {
+			longest = l
+		}
+	}
+	return longest
+}
+
+// checkListRead compares one read with the longest list, and with the appends by their elements.
+func (r *Result) checkListRead(op history.Op, longest []string, appended map[string]history.Op) {
+	l := elements(op.Out)
+	if !slices.Equal(l, longest[:min(len(l), len(longest))]) {
+		r.addViolation("%s is no prefix of %v", formatOp(op), longest)
+	}
+	if len(l) != op.Version {
+		r.addViolation("%s: a list of %d elements after %d appends", formatOp(op), len(l), op.Version)
+	}
+	for _, e := range l {
+		if a, there := appended[e]; !there || a.Call > op.Return {
+			r.addViolation("%s has %s, which nobody had appended", formatOp(op), e)
+		}
+	}
 }
 
 // checkRealTimeOrder finds an operation whose place is before the place of another one, although that one had

@@ -146,20 +146,7 @@ func (l *timeline) allowedIndexes(read history.Op) []uint64 {
 // checkRead returns the error of a read at the index that explains it best, or "" when an index
 // explains it. The caller must pass the reads in the order of their returns.
 func (l *timeline) checkRead(read history.Op) string {
-	seen, among := map[string]bool{}, l.known
-	if read.F == "list" {
-		for _, e := range elements(read.Out) {
-			seen[e] = true
-		}
-	} else {
-		among = nil
-		if op, asked := l.added[read.Key]; asked && op.Outcome == history.OK {
-			among = []history.Op{op}
-		}
-		if read.Version > 0 {
-			seen[read.Key] = true
-		}
-	}
+	seen, among := l.observed(read)
 	for e := range seen {
 		if op, asked := l.added[e]; !asked || op.Outcome == history.Failed || op.Call > read.Return {
 			return e + " was never added"
@@ -190,6 +177,25 @@ func (l *timeline) checkRead(read history.Op) string {
 		}
 	}
 	return l.describe(best, at)
+}
+
+// observed returns the elements that a read has seen, and the acknowledged ones that it could have seen.
+func (l *timeline) observed(read history.Op) (map[string]bool, []history.Op) {
+	seen, among := map[string]bool{}, l.known
+	if read.F == "list" {
+		for _, e := range elements(read.Out) {
+			seen[e] = true
+		}
+	} else {
+		among = nil
+		if op, asked := l.added[read.Key]; asked && op.Outcome == history.OK {
+			among = []history.Op{op}
+		}
+		if read.Version > 0 {
+			seen[read.Key] = true
+		}
+	}
+	return seen, among
 }
 
 // describe describes the first of some wrong elements at an index.

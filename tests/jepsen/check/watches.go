@@ -36,11 +36,7 @@ func Watches(ops []history.Op) Result {
 			done[e] = op
 		}
 	}
-	type stream struct {
-		begin, at uint64
-		told      map[change]bool
-	}
-	streams, finals := map[string]*stream{}, 0
+	streams, finals := map[string]*watchStream{}, 0
 	for _, op := range ops {
 		if op.Outcome != history.OK || op.F != "begin" && op.F != "watch" {
 			continue
@@ -48,36 +44,56 @@ func Watches(ops []history.Op) Result {
 		r.Checked++
 		to := uint64(op.Version)
 		if op.F == "begin" {
-			streams[op.Key] = &stream{begin: to, at: to, told: map[change]bool{}}
+			streams[op.Key] = &watchStream{begin: to, at: to, told: map[change]bool{}}
 			continue
 		}
 		s := streams[op.Key]
 		if op.Final {
 			finals++
 		}
-		last := s.at + 1
-		for _, text := range elements(op.Out) {
-			var e change
-			if n, _ := fmt.Sscanf(text, "%d %s %s [%d]", &e.index, &e.kind, &e.key, &e.version); n != 4 {
-				r.addViolation("%s: %q is no event", formatOp(op), text)
-				continue
-			}
-			if s.told[e] {
-				r.addViolation("%s was told %q twice", formatOp(op), text)
-			}
-			if e.index < last || e.index > to {
-				r.addViolation("%s was told %q, out of order", formatOp(op), text)
-			}
-			last, s.told[e] = e.index, true
-			switch made, acknowledged := done[e]; {
-			case acknowledged && made.Call > op.Return:
-				r.addViolation("%s was told %q before it was asked for: %s", formatOp(op), text, formatOp(made))
-			case !acknowledged && !maybe[e.withoutPosition()]:
-				r.addViolation("%s was told %q, which was not done", formatOp(op), text)
-			}
-		}
+		r.checkEvents(op, s, done, maybe)
 		s.at = to
 	}
+	r.checkMissedEvents(streams, done)
+	if finals == 0 {
+		r.Undecided = "no watch came to the end"
+	}
+	return r
+}
+
+// checkEvents checks the events of one operation against the acknowledged changes and the possible ones.
+func (r *Result) checkEvents(op history.Op, s *watchStream, done map[change]history.Op, maybe map[change]bool) {
+	last, to := s.at+1, uint64(op.Version)
+	for _, text := range elements(op.Out) {
+		var e change
+		if n, _ := fmt.Sscanf(text, "%d %s %s [%d]", &e.index, &e.kind, &e.key, &e.version); n != 4 {
+			r.addViolation("%s: %q is no event", formatOp(op), text)
+			continue
+		}
+		if s.told[e] {
+			r.addViolation("%s was told %q twice", formatOp(op), text)
+		}
+		if e.index < last || e.index > to {
+			r.addViolation("%s was told %q, out of order", formatOp(op), text)
+		}
+		last, s.told[e] = e.index, true
+		switch made, acknowledged := done[e]; {
+		case acknowledged && made.Call > op.Return:
+			r.addViolation("%s was told %q before it was asked for: %s", formatOp(op), text, formatOp(made))
+		case !acknowledged && !maybe[e.withoutPosition()]:
+			r.addViolation("%s was told %q, which was not done", formatOp(op), text)
+		}
+	}
+}
+
+// watchStream is the range of indexes that one watch has covered, with the events that it received.
+type watchStream struct {
+	begin, at uint64
+	told      map[change]bool
+}
+
+// checkMissedEvents finds changes that a watch did not receive, although they are in its range.
+func (r *Result) checkMissedEvents(streams map[string]*watchStream, done map[change]history.Op) {
 	told := map[change]bool{} // events that any watch received
 	for _, s := range streams {
 		for e := range s.told {
@@ -97,8 +113,4 @@ func Watches(ops []history.Op) Result {
 			missed(e, "as another watch was")
 		}
 	}
-	if finals == 0 {
-		r.Undecided = "no watch came to the end"
-	}
-	return r
 }

@@ -100,13 +100,7 @@ func freezeWithPendingRequests(ctx context.Context, t *Target, leader int) (Faul
 		done()
 		return Fault{}, err
 	}
-	type request struct {
-		delayedChange
-		path   string
-		conn   *tls.Conn
-		answer *bufio.Reader
-	}
-	var requests []*request
+	var requests []*pendingRequest
 	h := Fault{Description: "frozen with requests in its sockets: " + harness.PeerName(victim), Silenced: []int{victim}, Running: t.peers(victim),
 		Undo: func(context.Context) error { return startAll(t.Peer(victim)) },
 		CheckAfter: func(ctx context.Context) (failed error) {
@@ -133,7 +127,7 @@ func freezeWithPendingRequests(ctx context.Context, t *Target, leader int) (Faul
 		}}
 	api := strings.TrimPrefix(t.APIs(victim)[0], "https://")
 	for i, l := range delayedChanges() {
-		r := &request{delayedChange: l, path: fmt.Sprintf("late/%d/%d", t.Recorder.Now(), i)}
+		r := &pendingRequest{delayedChange: l, path: fmt.Sprintf("late/%d/%d", t.Recorder.Now(), i)}
 		if err := t.changeAndRecord(ctx, others, r.path, l.before); err != nil {
 			return h, err
 		}
@@ -151,23 +145,40 @@ func freezeWithPendingRequests(ctx context.Context, t *Target, leader int) (Faul
 		return h, err
 	}
 	for _, r := range requests {
-		body := map[string]any{"path": r.path}
-		for k, v := range r.body {
-			body[k] = v
-		}
-		raw, err := json.Marshal(body)
-		if err == nil {
-			_, err = fmt.Fprintf(r.conn, "POST %s HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", r.route, len(raw), raw)
-		}
-		if err != nil {
-			return h, err
-		}
-		if err := t.changeAndRecord(ctx, others, r.path, r.ask); secret.CodeOf(err) != r.code {
-			return h, fmt.Errorf("the %s elsewhere: %v, want %s", r.name, err, r.code)
-		}
-		if err := t.changeAndRecord(ctx, others, r.path, r.after); err != nil {
+		if err := r.sendAndOvertake(ctx, t, others); err != nil {
 			return h, err
 		}
 	}
 	return h, nil
+}
+
+// pendingRequest is a change with its own connection to the frozen peer.
+type pendingRequest struct {
+	delayedChange
+	path   string
+	conn   *tls.Conn
+	answer *bufio.Reader
+}
+
+// sendAndOvertake writes the request into the frozen peer's socket. Then the other peers refuse the same
+// change, and afterwards make it possible.
+func (r *pendingRequest) sendAndOvertake(ctx context.Context, t *Target, others *client.Client) error {
+	body := map[string]any{"path": r.path}
+	for k, v := range r.body {
+		body[k] = v
+	}
+	raw, err := json.Marshal(body)
+	if err == nil {
+		_, err = fmt.Fprintf(r.conn, "POST %s HTTP/1.1\r\nHost: nexus\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", r.route, len(raw), raw)
+	}
+	if err != nil {
+		return err
+	}
+	if err := t.changeAndRecord(ctx, others, r.path, r.ask); secret.CodeOf(err) != r.code {
+		return fmt.Errorf("the %s elsewhere: %v, want %s", r.name, err, r.code)
+	}
+	if err := t.changeAndRecord(ctx, others, r.path, r.after); err != nil {
+		return err
+	}
+	return nil
 }

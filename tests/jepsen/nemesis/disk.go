@@ -16,83 +16,115 @@ import (
 // diskNemeses are faults of disks. The supervisor restarts a peer that ends because of such a fault.
 func diskNemeses() []Nemesis {
 	list := []Nemesis{
-		{Name: "disk-full-leader", About: "no room on the leader's disk", Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			return t.injectSilencingDiskFault(faultfs.Fault{Full: true}, leader), nil
-		})},
-		{Name: "disk-full-follower", About: "no room on a follower's disk", Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			return t.injectSilencingDiskFault(faultfs.Fault{Full: true}, t.voters(leader)[0]), nil
-		})},
-		{Name: "disk-full-all", About: "no room on any disk", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			return t.injectSilencingDiskFault(faultfs.Fault{Full: true}, t.peers()...), nil
-		}},
-		{Name: "disk-readonly", About: "a voter's disk turns read-only", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			return t.injectSilencingDiskFault(faultfs.Fault{ReadOnly: true}, t.voters()[0]), nil
-		}},
-		{Name: "disk-stall-leader", About: "the leader's disk hangs for less than what makes a peer give up", MinDuration: 8 * time.Second, Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			return t.injectLeaderDiskFault(faultfs.Fault{Stall: true}, leader), nil
-		})},
-		{Name: "disk-hang-leader", About: "the leader's disk hangs for longer than that", MinDuration: 20 * time.Second, Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			return t.injectLeaderDiskFault(faultfs.Fault{Stall: true}, leader), nil
-		})},
-		{Name: "disk-stall-follower", About: "a follower's disk hangs for half a minute; it catches up without a restart of the leader", MinDuration: 30 * time.Second, Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			pid, _, _ := t.Peer(leader).PID()
-			harm := t.injectSilencingDiskFault(faultfs.Fault{Stall: true}, t.voters(leader)[0])
-			harm.Check = func(context.Context) error {
-				if now, _, _ := t.Peer(leader).PID(); now != pid {
-					return fmt.Errorf("the leader, %s, has ended", harness.PeerName(leader))
-				}
-				return nil
-			}
-			return harm, nil
-		})},
-		{Name: "disk-slow-follower", About: "each fsync of a follower takes longer by up to 150 ms, and each write by up to 15", Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			victim := t.voters(leader)[0]
-			harm := t.injectDiskFault(faultfs.Fault{Slow: t.randomDelay(150)}, victim)
-			harm.Running = t.peers(victim) // the victim may lag by more than clients wait
-			return harm, nil
-		})},
-		{Name: "disk-slow-leader", About: "each fsync of the leader takes longer by up to 40 ms, and each write by up to 4", Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			return t.injectDiskFault(faultfs.Fault{Slow: t.randomDelay(40)}, leader), nil
-		})},
-		{Name: "fsync-fails", About: "each fsync of the leader fails; then the power does, since nothing else shows what was durable", MinDuration: 8 * time.Second, Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			harm := t.injectLeaderDiskFault(faultfs.Fault{FailSync: true}, leader)
-			harm.Undo = func(context.Context) error {
-				return errors.Join(t.PowerLoss(t.Random, leader), startAll(t.Peer(leader)))
-			}
-			return harm, nil
-		})},
-		{Name: "fsync-failed", About: "each fsync of the leader fails, and it is started again and goes on from what the kernel's cache says; then the power fails", MinDuration: 8 * time.Second, Inject: withLeader(func(_ context.Context, t *Target, leader int) (Fault, error) {
-			harm := t.injectLeaderDiskFault(faultfs.Fault{FailSync: true}, leader)
-			undo, deposed := harm.Undo, harm.Check
-			harm.Check = func(ctx context.Context) error { return errors.Join(deposed(ctx), t.restartWithPageCache(ctx, leader)) }
-			harm.Undo = func(ctx context.Context) error { return errors.Join(undo(ctx), startAll(t.Peer(leader))) }
-			return harm, nil
-		})},
-		{Name: "power-loss-one", About: "a voter loses its power, and some or all of what was not durable", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			some := t.Random
-			if t.Random.IntN(2) == 0 {
-				some = nil
-			}
-			return t.cutPower(some, t.voters()[0])
-		}},
-		{Name: "power-loss-all", About: "all peers lose their power at once, and all that was not durable", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			return t.cutPower(nil, t.peers()...)
-		}},
-		{Name: "power-loss-torn", About: "all peers lose their power at once; of what was not durable some pages are on the disks", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			return t.cutPower(t.Random, t.peers()...)
-		}},
-		{Name: "audit-full", About: "no room for the audit log of a voter, which then answers nothing", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			return t.injectSilencingDiskFault(faultfs.Fault{Full: true, Dir: "audit"}, t.voters()[0]), nil
-		}},
-		{Name: "audit-slow", About: "each fsync of a voter's audit log takes longer by up to 150 ms, and each write by up to 15", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			return t.injectDiskFault(faultfs.Fault{Slow: t.randomDelay(150), Dir: "audit"}, t.voters()[0]), nil
-		}},
+		{Name: "disk-full-leader", About: "no room on the leader's disk", Inject: withLeader(injectDiskFullLeader)},
+		{Name: "disk-full-follower", About: "no room on a follower's disk", Inject: withLeader(injectDiskFullFollower)},
+		{Name: "disk-full-all", About: "no room on any disk", Inject: injectDiskFullAll},
+		{Name: "disk-readonly", About: "a voter's disk turns read-only", Inject: injectDiskReadonly},
+		{Name: "disk-stall-leader", About: "the leader's disk hangs for less than what makes a peer give up", MinDuration: 8 * time.Second, Inject: withLeader(injectDiskStallLeader)},
+		{Name: "disk-hang-leader", About: "the leader's disk hangs for longer than that", MinDuration: 20 * time.Second, Inject: withLeader(injectDiskHangLeader)},
+		{Name: "disk-stall-follower", About: "a follower's disk hangs for half a minute; it catches up without a restart of the leader", MinDuration: 30 * time.Second, Inject: withLeader(injectDiskStallFollower)},
+		{Name: "disk-slow-follower", About: "each fsync of a follower takes longer by up to 150 ms, and each write by up to 15", Inject: withLeader(injectDiskSlowFollower)},
+		{Name: "disk-slow-leader", About: "each fsync of the leader takes longer by up to 40 ms, and each write by up to 4", Inject: withLeader(injectDiskSlowLeader)},
+		{Name: "fsync-fails", About: "each fsync of the leader fails; then the power does, since nothing else shows what was durable", MinDuration: 8 * time.Second, Inject: withLeader(injectFsyncFails)},
+		{Name: "fsync-failed", About: "each fsync of the leader fails, and it is started again and goes on from what the kernel's cache says; then the power fails", MinDuration: 8 * time.Second, Inject: withLeader(injectFsyncFailed)},
+		{Name: "power-loss-one", About: "a voter loses its power, and some or all of what was not durable", Inject: injectPowerLossOne},
+		{Name: "power-loss-all", About: "all peers lose their power at once, and all that was not durable", Inject: injectPowerLossAll},
+		{Name: "power-loss-torn", About: "all peers lose their power at once; of what was not durable some pages are on the disks", Inject: injectPowerLossTorn},
+		{Name: "audit-full", About: "no room for the audit log of a voter, which then answers nothing", Inject: injectAuditFull},
+		{Name: "audit-slow", About: "each fsync of a voter's audit log takes longer by up to 150 ms, and each write by up to 15", Inject: injectAuditSlow},
 	}
 	for i := range list {
 		list[i].NeedsRoot, list[i].Exclusive = true, true
 		list[i].Prepare = func(o *harness.Options) { o.FaultyDisks, o.Supervise = true, true }
 	}
 	return list
+}
+
+func injectDiskFullLeader(_ context.Context, t *Target, leader int) (Fault, error) {
+	return t.injectSilencingDiskFault(faultfs.Fault{Full: true}, leader), nil
+}
+
+func injectDiskFullFollower(_ context.Context, t *Target, leader int) (Fault, error) {
+	return t.injectSilencingDiskFault(faultfs.Fault{Full: true}, t.voters(leader)[0]), nil
+}
+
+func injectDiskFullAll(_ context.Context, t *Target) (Fault, error) {
+	return t.injectSilencingDiskFault(faultfs.Fault{Full: true}, t.peers()...), nil
+}
+
+func injectDiskReadonly(_ context.Context, t *Target) (Fault, error) {
+	return t.injectSilencingDiskFault(faultfs.Fault{ReadOnly: true}, t.voters()[0]), nil
+}
+
+func injectDiskStallLeader(_ context.Context, t *Target, leader int) (Fault, error) {
+	return t.injectLeaderDiskFault(faultfs.Fault{Stall: true}, leader), nil
+}
+
+func injectDiskHangLeader(_ context.Context, t *Target, leader int) (Fault, error) {
+	return t.injectLeaderDiskFault(faultfs.Fault{Stall: true}, leader), nil
+}
+
+func injectDiskStallFollower(_ context.Context, t *Target, leader int) (Fault, error) {
+	pid, _, _ := t.Peer(leader).PID()
+	harm := t.injectSilencingDiskFault(faultfs.Fault{Stall: true}, t.voters(leader)[0])
+	harm.Check = func(context.Context) error {
+		if now, _, _ := t.Peer(leader).PID(); now != pid {
+			return fmt.Errorf("the leader, %s, has ended", harness.PeerName(leader))
+		}
+		return nil
+	}
+	return harm, nil
+}
+
+func injectDiskSlowFollower(_ context.Context, t *Target, leader int) (Fault, error) {
+	victim := t.voters(leader)[0]
+	harm := t.injectDiskFault(faultfs.Fault{Slow: t.randomDelay(150)}, victim)
+	harm.Running = t.peers(victim) // the victim may lag by more than clients wait
+	return harm, nil
+}
+
+func injectDiskSlowLeader(_ context.Context, t *Target, leader int) (Fault, error) {
+	return t.injectDiskFault(faultfs.Fault{Slow: t.randomDelay(40)}, leader), nil
+}
+
+func injectFsyncFails(_ context.Context, t *Target, leader int) (Fault, error) {
+	harm := t.injectLeaderDiskFault(faultfs.Fault{FailSync: true}, leader)
+	harm.Undo = func(context.Context) error {
+		return errors.Join(t.PowerLoss(t.Random, leader), startAll(t.Peer(leader)))
+	}
+	return harm, nil
+}
+
+func injectFsyncFailed(_ context.Context, t *Target, leader int) (Fault, error) {
+	harm := t.injectLeaderDiskFault(faultfs.Fault{FailSync: true}, leader)
+	undo, deposed := harm.Undo, harm.Check
+	harm.Check = func(ctx context.Context) error { return errors.Join(deposed(ctx), t.restartWithPageCache(ctx, leader)) }
+	harm.Undo = func(ctx context.Context) error { return errors.Join(undo(ctx), startAll(t.Peer(leader))) }
+	return harm, nil
+}
+
+func injectPowerLossOne(_ context.Context, t *Target) (Fault, error) {
+	some := t.Random
+	if t.Random.IntN(2) == 0 {
+		some = nil
+	}
+	return t.cutPower(some, t.voters()[0])
+}
+
+func injectPowerLossAll(_ context.Context, t *Target) (Fault, error) {
+	return t.cutPower(nil, t.peers()...)
+}
+
+func injectPowerLossTorn(_ context.Context, t *Target) (Fault, error) {
+	return t.cutPower(t.Random, t.peers()...)
+}
+
+func injectAuditFull(_ context.Context, t *Target) (Fault, error) {
+	return t.injectSilencingDiskFault(faultfs.Fault{Full: true, Dir: "audit"}, t.voters()[0]), nil
+}
+
+func injectAuditSlow(_ context.Context, t *Target) (Fault, error) {
+	return t.injectDiskFault(faultfs.Fault{Slow: t.randomDelay(150), Dir: "audit"}, t.voters()[0]), nil
 }
 
 // restartWithPageCache restarts a peer after its disk failed, so that it continues with the data in the

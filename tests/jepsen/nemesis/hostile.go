@@ -220,32 +220,9 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 			}
 		}
 	}
-	wg.Go(func() {
-		for tick := time.NewTicker(200 * time.Millisecond); run.Err() == nil; {
-			for i := range t.Peers() {
-				if now, err := t.memory(i); err == nil {
-					o.mu.Lock()
-					o.peakMemory[i] = max(o.peakMemory[i], now)
-					o.mu.Unlock()
-				}
-			}
-			select {
-			case <-run.Done():
-				tick.Stop()
-			case <-tick.C:
-			}
-		}
-	})
+	wg.Go(func() { o.runMemorySampler(run, t) })
 	return Fault{Description: fmt.Sprintf("%d kinds of attack on every peer", len(want)), Running: t.peers(), Check: func(context.Context) error {
-		o.mu.Lock()
-		defer o.mu.Unlock()
-		failed := o.violation
-		for i, peak := range o.peakMemory {
-			if peak > before[i]+maxMemoryGrowth {
-				failed = errors.Join(failed, fmt.Errorf("%s took %d MiB, and %d MiB before", harness.PeerName(i), peak>>20, before[i]>>20))
-			}
-		}
-		return failed
+		return o.check(before)
 	}, Undo: func(context.Context) error {
 		end()
 		wg.Wait()
@@ -262,6 +239,37 @@ func runHostileClients(ctx context.Context, t *Target) (Fault, error) {
 		}
 		return failed
 	}}, nil
+}
+
+// check returns the violations so far. before has the memory of each peer before the attacks.
+func (o *attackResults) check(before map[int]int) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	failed := o.violation
+	for i, peak := range o.peakMemory {
+		if peak > before[i]+maxMemoryGrowth {
+			failed = errors.Join(failed, fmt.Errorf("%s took %d MiB, and %d MiB before", harness.PeerName(i), peak>>20, before[i]>>20))
+		}
+	}
+	return failed
+}
+
+// runMemorySampler notes the peak memory of each peer until ctx ends.
+func (o *attackResults) runMemorySampler(ctx context.Context, t *Target) {
+	for tick := time.NewTicker(200 * time.Millisecond); ctx.Err() == nil; {
+		for i := range t.Peers() {
+			if now, err := t.memory(i); err == nil {
+				o.mu.Lock()
+				o.peakMemory[i] = max(o.peakMemory[i], now)
+				o.mu.Unlock()
+			}
+		}
+		select {
+		case <-ctx.Done():
+			tick.Stop()
+		case <-tick.C:
+		}
+	}
 }
 
 // memory returns the memory of a peer in bytes. It works only on Linux.

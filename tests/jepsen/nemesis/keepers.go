@@ -23,124 +23,136 @@ import (
 // wrong ones.
 func keeperNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "keepers-restart", About: "a Keeper dies, as many as unseal are left, and it starts empty", Inject: func(_ context.Context, t *Target) (Fault, error) {
-			lost := t.Random.IntN(t.Keepers())
-			if err := killAll(t.Keeper(lost)); err != nil {
-				return Fault{}, err
-			}
-			return Fault{Description: "lost: " + harness.KeeperName(lost), Running: t.peers(), Undo: func(context.Context) error { return startAll(t.Keeper(lost)) }}, nil
-		}},
-		{Name: "keepers-lost", About: "all Keepers die, a follower restarts and stays sealed; the Keepers come back empty, and are refilled", MinDuration: 5 * time.Second, Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
-			shares, err := t.exportRecoveryShares(ctx)
-			if err != nil {
-				return Fault{}, err
-			}
-			victim := t.voters(leader)[0]
-			if err := errors.Join(killAll(t.keepers()...), killAll(t.Peer(victim)), startAll(t.Peer(victim))); err != nil {
-				return Fault{}, err
-			}
-			return Fault{Description: "all Keepers, and " + harness.PeerName(victim) + " restarted", Silenced: []int{victim}, Running: t.peers(victim), Undo: func(ctx context.Context) error {
-				return errors.Join(startAll(t.keepers()...), t.unsealIfNeeded(ctx, shares))
-			}}, nil
-		})},
-		{Name: "keepers-too-few", About: "one Keeper too few is left to unseal, and both followers restart; the others serve on, and say that nobody may fail any more", MinDuration: 5 * time.Second, Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
-			shares, err := t.exportRecoveryShares(ctx)
-			if err != nil {
-				return Fault{}, err
-			}
-			gone := t.keepers()[:t.Keepers()-1]
-			victims := t.voters(leader)
-			err = killAll(gone...)
-			for _, i := range victims {
-				err = errors.Join(err, killAll(t.Peer(i)), startAll(t.Peer(i)))
-			}
-			return Fault{Description: fmt.Sprintf("all Keepers but one, and %v restarted", peerNames(victims)), Silenced: victims, Running: t.peers(victims...),
-				Check: func(ctx context.Context) error {
-					status, err := t.Operator.Status(ctx)
-					if err == nil && status.FailureTolerance > 0 {
-						err = fmt.Errorf("one voter has keys, and the status says that %d may fail", status.FailureTolerance)
-					}
-					for _, i := range victims {
-						if _, _, runs := t.Peer(i).PID(); !runs {
-							err = errors.Join(err, fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(i)))
-						}
-					}
-					return err
-				},
-				Undo: func(ctx context.Context) error { return errors.Join(startAll(gone...), t.unsealIfNeeded(ctx, shares)) }}, err
-		})},
-		{Name: "keepers-silent", About: "Keepers are frozen, which for peers is as if they were cut off: one too many of them, and a follower restarts and stays sealed until they answer", MinDuration: 5 * time.Second, Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
-			victim := t.voters(leader)[0]
-			silent := t.keepers()[:t.Keepers()-1]
-			harm := Fault{Description: fmt.Sprintf("frozen: all Keepers but one, and %s restarted", harness.PeerName(victim)), Silenced: []int{victim}, Running: t.peers(victim),
-				Check: func(context.Context) error {
-					if _, _, runs := t.Peer(victim).PID(); !runs {
-						return fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(victim))
-					}
-					return nil
-				},
-				Undo: func(context.Context) error { return startAll(silent...) }}
-			var err error
-			for _, k := range silent {
-				err = errors.Join(err, k.Freeze())
-			}
-			return harm, errors.Join(err, killAll(t.Peer(victim)), startAll(t.Peer(victim)))
-		})},
-		{Name: "shares-lost", About: "all Keepers and all peers die at once, and the holders of recovery shares open the cluster again", Inject: func(ctx context.Context, t *Target) (Fault, error) {
-			shares, err := t.exportRecoveryShares(ctx)
-			if err != nil {
-				return Fault{}, err
-			}
-			var peers []*process.Child
-			for i := range t.Peers() {
-				peers = append(peers, t.Peer(i))
-			}
-			if err := errors.Join(killAll(t.keepers()...), killAll(peers...), startAll(t.keepers()...), startAll(peers...)); err != nil {
-				return Fault{}, err
-			}
-			return Fault{Description: "all Keepers and all peers", Silenced: t.peers(), Undo: func(ctx context.Context) error { return t.unsealIfNeeded(ctx, shares) }}, nil
-		}},
-		{Name: "shares-wrong", About: "an attacker with a peer's identity gives a Keeper a wrong share, and all peers restart", Inject: func(ctx context.Context, t *Target) (Fault, error) {
-			which := t.Random.IntN(t.Keepers())
-			source, err := t.Source(ctx, "/spike/nexus/"+harness.PeerName(0))
-			if err != nil {
-				return Fault{}, err
-			}
-			defer source.Close()
-			liar, err := t.keeperClient(which, source, 1)
-			if err != nil {
-				return Fault{}, err
-			}
-			defer liar.Close()
-			var peers []*process.Child
-			// The peers stop first, so that none of them refills the Keeper.
-			for i := range t.Peers() {
-				peers = append(peers, t.Peer(i))
-			}
-			if err := killAll(peers...); err != nil {
-				return Fault{}, err
-			}
-			// Wait for all shares, because a second wrong one would be too many.
-			undo := func(ctx context.Context) error {
-				return errors.Join(startAll(peers...), t.awaitKeepers(ctx))
-			}
-			slots, err := liar.ListShares(ctx)
-			if err != nil || len(slots) == 0 {
-				return Fault{Undo: undo}, fmt.Errorf("%s holds %d shares: %v", harness.KeeperName(which), len(slots), err)
-			}
-			for _, slot := range slots {
-				wrong := make([]byte, 32)
-				for i := range wrong {
-					wrong[i] = byte(t.Random.UintN(256))
-				}
-				wrong[0] = 0 // so that the number is below the order of the group
-				if err := liar.Place(ctx, seal.ShareRef{Cluster: slot.Cluster, Set: slot.Set, Index: slot.Index}, wrong); err != nil {
-					return Fault{Undo: undo}, err
-				}
-			}
-			return Fault{Description: "a wrong share: " + harness.KeeperName(which), Silenced: t.peers(), Undo: undo}, nil
-		}},
+		{Name: "keepers-restart", About: "a Keeper dies, as many as unseal are left, and it starts empty", Inject: injectKeepersRestart},
+		{Name: "keepers-lost", About: "all Keepers die, a follower restarts and stays sealed; the Keepers come back empty, and are refilled", MinDuration: 5 * time.Second, Inject: withLeader(injectKeepersLost)},
+		{Name: "keepers-too-few", About: "one Keeper too few is left to unseal, and both followers restart; the others serve on, and say that nobody may fail any more", MinDuration: 5 * time.Second, Inject: withLeader(injectKeepersTooFew)},
+		{Name: "keepers-silent", About: "Keepers are frozen, which for peers is as if they were cut off: one too many of them, and a follower restarts and stays sealed until they answer", MinDuration: 5 * time.Second, Inject: withLeader(injectKeepersSilent)},
+		{Name: "shares-lost", About: "all Keepers and all peers die at once, and the holders of recovery shares open the cluster again", Inject: injectSharesLost},
+		{Name: "shares-wrong", About: "an attacker with a peer's identity gives a Keeper a wrong share, and all peers restart", Inject: injectSharesWrong},
 	}
+}
+
+func injectKeepersRestart(_ context.Context, t *Target) (Fault, error) {
+	lost := t.Random.IntN(t.Keepers())
+	if err := killAll(t.Keeper(lost)); err != nil {
+		return Fault{}, err
+	}
+	return Fault{Description: "lost: " + harness.KeeperName(lost), Running: t.peers(), Undo: func(context.Context) error { return startAll(t.Keeper(lost)) }}, nil
+}
+
+func injectKeepersLost(ctx context.Context, t *Target, leader int) (Fault, error) {
+	shares, err := t.exportRecoveryShares(ctx)
+	if err != nil {
+		return Fault{}, err
+	}
+	victim := t.voters(leader)[0]
+	if err := errors.Join(killAll(t.keepers()...), killAll(t.Peer(victim)), startAll(t.Peer(victim))); err != nil {
+		return Fault{}, err
+	}
+	return Fault{Description: "all Keepers, and " + harness.PeerName(victim) + " restarted", Silenced: []int{victim}, Running: t.peers(victim), Undo: func(ctx context.Context) error {
+		return errors.Join(startAll(t.keepers()...), t.unsealIfNeeded(ctx, shares))
+	}}, nil
+}
+
+func injectKeepersTooFew(ctx context.Context, t *Target, leader int) (Fault, error) {
+	shares, err := t.exportRecoveryShares(ctx)
+	if err != nil {
+		return Fault{}, err
+	}
+	gone := t.keepers()[:t.Keepers()-1]
+	victims := t.voters(leader)
+	err = killAll(gone...)
+	for _, i := range victims {
+		err = errors.Join(err, killAll(t.Peer(i)), startAll(t.Peer(i)))
+	}
+	return Fault{Description: fmt.Sprintf("all Keepers but one, and %v restarted", peerNames(victims)), Silenced: victims, Running: t.peers(victims...),
+		Check: func(ctx context.Context) error {
+			status, err := t.Operator.Status(ctx)
+			if err == nil && status.FailureTolerance > 0 {
+				err = fmt.Errorf("one voter has keys, and the status says that %d may fail", status.FailureTolerance)
+			}
+			for _, i := range victims {
+				if _, _, runs := t.Peer(i).PID(); !runs {
+					err = errors.Join(err, fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(i)))
+				}
+			}
+			return err
+		},
+		Undo: func(ctx context.Context) error { return errors.Join(startAll(gone...), t.unsealIfNeeded(ctx, shares)) }}, err
+}
+
+func injectKeepersSilent(ctx context.Context, t *Target, leader int) (Fault, error) {
+	victim := t.voters(leader)[0]
+	silent := t.keepers()[:t.Keepers()-1]
+	harm := Fault{Description: fmt.Sprintf("frozen: all Keepers but one, and %s restarted", harness.PeerName(victim)), Silenced: []int{victim}, Running: t.peers(victim),
+		Check: func(context.Context) error {
+			if _, _, runs := t.Peer(victim).PID(); !runs {
+				return fmt.Errorf("%s, which cannot unseal, ended", harness.PeerName(victim))
+			}
+			return nil
+		},
+		Undo: func(context.Context) error { return startAll(silent...) }}
+	var err error
+	for _, k := range silent {
+		err = errors.Join(err, k.Freeze())
+	}
+	return harm, errors.Join(err, killAll(t.Peer(victim)), startAll(t.Peer(victim)))
+}
+
+func injectSharesLost(ctx context.Context, t *Target) (Fault, error) {
+	shares, err := t.exportRecoveryShares(ctx)
+	if err != nil {
+		return Fault{}, err
+	}
+	var peers []*process.Child
+	for i := range t.Peers() {
+		peers = append(peers, t.Peer(i))
+	}
+	if err := errors.Join(killAll(t.keepers()...), killAll(peers...), startAll(t.keepers()...), startAll(peers...)); err != nil {
+		return Fault{}, err
+	}
+	return Fault{Description: "all Keepers and all peers", Silenced: t.peers(), Undo: func(ctx context.Context) error { return t.unsealIfNeeded(ctx, shares) }}, nil
+}
+
+func injectSharesWrong(ctx context.Context, t *Target) (Fault, error) {
+	which := t.Random.IntN(t.Keepers())
+	source, err := t.Source(ctx, "/spike/nexus/"+harness.PeerName(0))
+	if err != nil {
+		return Fault{}, err
+	}
+	defer source.Close()
+	liar, err := t.keeperClient(which, source, 1)
+	if err != nil {
+		return Fault{}, err
+	}
+	defer liar.Close()
+	var peers []*process.Child
+	// The peers stop first, so that none of them refills the Keeper.
+	for i := range t.Peers() {
+		peers = append(peers, t.Peer(i))
+	}
+	if err := killAll(peers...); err != nil {
+		return Fault{}, err
+	}
+	// Wait for all shares, because a second wrong one would be too many.
+	undo := func(ctx context.Context) error {
+		return errors.Join(startAll(peers...), t.awaitKeepers(ctx))
+	}
+	slots, err := liar.ListShares(ctx)
+	if err != nil || len(slots) == 0 {
+		return Fault{Undo: undo}, fmt.Errorf("%s holds %d shares: %v", harness.KeeperName(which), len(slots), err)
+	}
+	for _, slot := range slots {
+		wrong := make([]byte, 32)
+		for i := range wrong {
+			wrong[i] = byte(t.Random.UintN(256))
+		}
+		wrong[0] = 0 // so that the number is below the order of the group
+		if err := liar.Place(ctx, seal.ShareRef{Cluster: slot.Cluster, Set: slot.Set, Index: slot.Index}, wrong); err != nil {
+			return Fault{Undo: undo}, err
+		}
+	}
+	return Fault{Description: "a wrong share: " + harness.KeeperName(which), Silenced: t.peers(), Undo: undo}, nil
 }
 
 // keeperClient returns a client of Keeper i. Its roster names all peers, and has rank as its

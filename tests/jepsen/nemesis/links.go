@@ -15,31 +15,8 @@ import (
 // addresses.
 func linkNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Exclusive: true, MinDuration: 6 * time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
-			all := linkPairs(t.peers(), t.peers())
-			for _, p := range all {
-				t.Links.Delay(p[0], p[1], 75*time.Millisecond, 50*time.Millisecond)
-			}
-			return Fault{Description: "all links are slow", Running: t.peers()}.withLinkCheck(t, all, func(n harness.Traffic) error {
-				if n.Slowed == 0 || n.Waited/time.Duration(n.Slowed) < 25*time.Millisecond {
-					return fmt.Errorf("%d packets waited %s together", n.Slowed, n.Waited)
-				}
-				return nil
-			}), nil
-		}},
-		{Name: "links-lossy", About: "half of the packets from and to a voter are lost", MinDuration: 6 * time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
-			victim := t.voters()[0]
-			both := slices.Concat(linkPairs([]int{victim}, t.peers()), linkPairs(t.peers(), []int{victim}))
-			for _, p := range both {
-				t.Links.DropPackets(p[0], p[1], 50)
-			}
-			return Fault{Description: "half is lost: " + harness.PeerName(victim)}.withLinkCheck(t, both, func(n harness.Traffic) error {
-				if n.Lost == 0 {
-					return errors.New("nothing was lost")
-				}
-				return nil
-			}), nil
-		}},
+		{Name: "links-slow", About: "everything between peers takes 75 ms more, or 50 less or more than that", Exclusive: true, MinDuration: 6 * time.Second, Inject: injectLinksSlow},
+		{Name: "links-lossy", About: "half of the packets from and to a voter are lost", MinDuration: 6 * time.Second, Inject: injectLinksLossy},
 		{Name: "links-narrow", About: "a follower that lacks what the others have compacted gets 1 Mbit/s", MinDuration: 8 * time.Second,
 			Prepare: func(o *harness.Options) { o.Args = append(o.Args, "--snapshot-bytes", "65536") },
 			Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
@@ -65,50 +42,81 @@ func linkNemeses() []Nemesis {
 			})},
 		{Name: "mute-forever", About: "a follower hears, and cannot send, all the time; the others keep their pace", MinDuration: majorityPaceWindow, Inject: cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(victim, other) })},
 		{Name: "deaf-forever", About: "a follower sends, and hears nobody, all the time; the others keep their pace", MinDuration: majorityPaceWindow, Inject: cutFollowerOneWay(func(t *Target, victim, other int) { t.Links.Cut(other, victim) })},
-		{Name: "readdress", About: "all peers stop, and come back at other addresses", MinDuration: time.Second, Inject: func(_ context.Context, t *Target) (Fault, error) {
-			for _, i := range t.peers() {
-				if err := killAll(t.Peer(i)); err != nil {
-					return Fault{}, err
-				}
-			}
-			if err := t.Readdress(); err != nil {
-				return Fault{}, err
-			}
-			for _, i := range t.peers() {
-				if err := startAll(t.Peer(i)); err != nil {
-					return Fault{}, err
-				}
-			}
-			return Fault{Description: "all peers at other addresses", Check: func(ctx context.Context) error {
-				limit, cancel := context.WithTimeout(ctx, time.Minute)
-				defer cancel()
-				if _, err := t.Leader(limit); err != nil {
-					return fmt.Errorf("within a minute nobody leads: %w", err)
-				}
-				return nil
-			}}, nil
-		}},
-		{Name: "transfer-kill", About: "leadership goes to a voter that is killed on the way", Inject: withLeader(func(ctx context.Context, t *Target, leader int) (Fault, error) {
-			target := t.voters(leader)[0]
-			over := make(chan struct{})
-			limit, cancel := context.WithTimeout(ctx, 10*time.Second)
-			go func() {
-				defer close(over)
-				defer cancel()
-				// It may have finished already, or fail.
-				_ = t.Operator.TransferLeadership(limit, harness.PeerName(target))
-			}()
-			select { // time for one or two rounds of messages
-			case <-over:
-			case <-time.After(time.Duration(t.Random.IntN(20)) * time.Millisecond):
-			}
-			err := killAll(t.Peer(target))
-			return Fault{Description: "killed on the way to lead: " + harness.PeerName(target), Silenced: []int{target}, Running: t.peers(target), Undo: func(context.Context) error {
-				<-over
-				return startAll(t.Peer(target))
-			}}, err
-		})},
+		{Name: "readdress", About: "all peers stop, and come back at other addresses", MinDuration: time.Second, Inject: injectReaddress},
+		{Name: "transfer-kill", About: "leadership goes to a voter that is killed on the way", Inject: withLeader(injectTransferKill)},
 	}
+}
+
+func injectLinksSlow(_ context.Context, t *Target) (Fault, error) {
+	all := linkPairs(t.peers(), t.peers())
+	for _, p := range all {
+		t.Links.Delay(p[0], p[1], 75*time.Millisecond, 50*time.Millisecond)
+	}
+	return Fault{Description: "all links are slow", Running: t.peers()}.withLinkCheck(t, all, func(n harness.Traffic) error {
+		if n.Slowed == 0 || n.Waited/time.Duration(n.Slowed) < 25*time.Millisecond {
+			return fmt.Errorf("%d packets waited %s together", n.Slowed, n.Waited)
+		}
+		return nil
+	}), nil
+}
+
+func injectLinksLossy(_ context.Context, t *Target) (Fault, error) {
+	victim := t.voters()[0]
+	both := slices.Concat(linkPairs([]int{victim}, t.peers()), linkPairs(t.peers(), []int{victim}))
+	for _, p := range both {
+		t.Links.DropPackets(p[0], p[1], 50)
+	}
+	return Fault{Description: "half is lost: " + harness.PeerName(victim)}.withLinkCheck(t, both, func(n harness.Traffic) error {
+		if n.Lost == 0 {
+			return errors.New("nothing was lost")
+		}
+		return nil
+	}), nil
+}
+
+func injectReaddress(_ context.Context, t *Target) (Fault, error) {
+	for _, i := range t.peers() {
+		if err := killAll(t.Peer(i)); err != nil {
+			return Fault{}, err
+		}
+	}
+	if err := t.Readdress(); err != nil {
+		return Fault{}, err
+	}
+	for _, i := range t.peers() {
+		if err := startAll(t.Peer(i)); err != nil {
+			return Fault{}, err
+		}
+	}
+	return Fault{Description: "all peers at other addresses", Check: func(ctx context.Context) error {
+		limit, cancel := context.WithTimeout(ctx, time.Minute)
+		defer cancel()
+		if _, err := t.Leader(limit); err != nil {
+			return fmt.Errorf("within a minute nobody leads: %w", err)
+		}
+		return nil
+	}}, nil
+}
+
+func injectTransferKill(ctx context.Context, t *Target, leader int) (Fault, error) {
+	target := t.voters(leader)[0]
+	over := make(chan struct{})
+	limit, cancel := context.WithTimeout(ctx, 10*time.Second)
+	go func() {
+		defer close(over)
+		defer cancel()
+		// It may have finished already, or fail.
+		_ = t.Operator.TransferLeadership(limit, harness.PeerName(target))
+	}()
+	select { // time for one or two rounds of messages
+	case <-over:
+	case <-time.After(time.Duration(t.Random.IntN(20)) * time.Millisecond):
+	}
+	err := killAll(t.Peer(target))
+	return Fault{Description: "killed on the way to lead: " + harness.PeerName(target), Silenced: []int{target}, Running: t.peers(target), Undo: func(context.Context) error {
+		<-over
+		return startAll(t.Peer(target))
+	}}, err
 }
 
 // linkPairs returns all links from the peers in from to the peers in to.

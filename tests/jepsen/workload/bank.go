@@ -70,42 +70,6 @@ var errBalancesChanged = secret.Errorf(secret.CodeConflict, "the accounts did no
 // A read gets all accounts twice in a row. When no version has changed in between, the result
 // belongs to one moment. The Version of a read is the sum of all versions.
 func Bank() Workload {
-	read := func(ctx context.Context, p *Process) {
-		p.do(ctx, history.Op{F: "read"}, func(ctx context.Context, op *history.Op) error {
-			// All accounts are read at once. One after the other takes so long on a busy machine that money
-			// always moves meanwhile.
-			look := func() ([]balance, error) {
-				list, errs := make([]balance, accounts), make([]error, accounts)
-				var wg sync.WaitGroup
-				for i := range accounts {
-					wg.Go(func() { list[i], errs[i] = balanceOf(ctx, p.Client, i) })
-				}
-				wg.Wait()
-				return list, firstError(errs)
-			}
-			for try := 1; ; try++ {
-				first, err := look()
-				if err != nil {
-					return err
-				}
-				second, err := look()
-				switch {
-				case err != nil:
-					return err
-				case slices.Equal(first, second):
-					var out []string
-					for _, b := range first {
-						out = append(out, strconv.Itoa(b.amount))
-						op.Version += int(b.version)
-					}
-					op.Out = strings.Join(out, ",")
-					return nil
-				case try == 3 && !p.Final:
-					return errBalancesChanged
-				}
-			}
-		})
-	}
 	return Workload{Name: "bank", PerPeer: 1, Kinds: []string{"read", "transfer"}, Final: "read",
 		Check: []check.Checker{check.Bank(accounts, accounts*initialBalance)},
 		Setup: func(ctx context.Context, p *Process) error {
@@ -126,26 +90,69 @@ func Bank() Workload {
 		New: func(p *Process, _ ClientFactory) (step, final func(context.Context), err error) {
 			return func(ctx context.Context) {
 				if p.Random.IntN(3) > 0 {
-					read(ctx, p)
+					readAccounts(ctx, p)
 					return
 				}
-				from := p.Random.IntN(accounts)
-				to := (from + 1 + p.Random.IntN(accounts-1)) % accounts
-				p.do(ctx, history.Op{F: "transfer", Key: fmt.Sprintf("%d>%d", from, to)}, func(ctx context.Context, op *history.Op) error {
-					a, err := balanceOf(ctx, p.Client, from)
-					if err != nil {
-						return err
-					}
-					b, err := balanceOf(ctx, p.Client, to)
-					if err != nil {
-						return err
-					}
-					amount := min(a.amount, 1+p.Random.IntN(20))
-					op.In = strconv.Itoa(amount)
-					answer, err := p.Client.Transact(ctx, put(from, a.amount-amount, a.version), put(to, b.amount+amount, b.version))
-					op.Index, op.Out = answer.Index, versions(answer)
-					return err
-				})
-			}, func(ctx context.Context) { read(ctx, p) }, nil
+				transfer(ctx, p)
+			}, func(ctx context.Context) { readAccounts(ctx, p) }, nil
 		}}
+}
+
+// readAccounts reads all accounts until two reads agree.
+func readAccounts(ctx context.Context, p *Process) {
+	p.do(ctx, history.Op{F: "read"}, func(ctx context.Context, op *history.Op) error {
+		// All accounts are read at once. One after the other takes so long on a busy machine that money
+		// always moves meanwhile.
+		look := func() ([]balance, error) {
+			list, errs := make([]balance, accounts), make([]error, accounts)
+			var wg sync.WaitGroup
+			for i := range accounts {
+				wg.Go(func() { list[i], errs[i] = balanceOf(ctx, p.Client, i) })
+			}
+			wg.Wait()
+			return list, firstError(errs)
+		}
+		for try := 1; ; try++ {
+			first, err := look()
+			if err != nil {
+				return err
+			}
+			second, err := look()
+			switch {
+			case err != nil:
+				return err
+			case slices.Equal(first, second):
+				var out []string
+				for _, b := range first {
+					out = append(out, strconv.Itoa(b.amount))
+					op.Version += int(b.version)
+				}
+				op.Out = strings.Join(out, ",")
+				return nil
+			case try == 3 && !p.Final:
+				return errBalancesChanged
+			}
+		}
+	})
+}
+
+// transfer moves money between two random accounts.
+func transfer(ctx context.Context, p *Process) {
+	from := p.Random.IntN(accounts)
+	to := (from + 1 + p.Random.IntN(accounts-1)) % accounts
+	p.do(ctx, history.Op{F: "transfer", Key: fmt.Sprintf("%d>%d", from, to)}, func(ctx context.Context, op *history.Op) error {
+		a, err := balanceOf(ctx, p.Client, from)
+		if err != nil {
+			return err
+		}
+		b, err := balanceOf(ctx, p.Client, to)
+		if err != nil {
+			return err
+		}
+		amount := min(a.amount, 1+p.Random.IntN(20))
+		op.In = strconv.Itoa(amount)
+		answer, err := p.Client.Transact(ctx, put(from, a.amount-amount, a.version), put(to, b.amount+amount, b.version))
+		op.Index, op.Out = answer.Index, versions(answer)
+		return err
+	})
 }

@@ -80,19 +80,10 @@ func Creations() Workload {
 	return Workload{Name: "creations", PerPeer: 1, Kinds: []string{"read", "create", "create conflict", "purge", "purge not found"}, Final: "read",
 		Check: []check.Checker{check.Creations},
 		New: func(p *Process, clients ClientFactory) (step, final func(context.Context), err error) {
-			var config client.Config
-			if _, err = clients(harness.SuperuserPath, history.AnyPeer, func(c *client.Config) {
-				own := max(0, p.Peer)
-				c.AttemptTimeout, c.Addresses = perPeerTimeout, slices.Concat(c.Addresses[own:], c.Addresses[:own])
-				config = *c
-			}); err != nil {
-				return nil, nil, err
-			}
-			own, err := relay(strings.TrimPrefix(config.Addresses[0], "https://"))
+			config, err := relayedConfig(p, clients)
 			if err != nil {
 				return nil, nil, err
 			}
-			config.Addresses[0] = own
 			open := make([]*client.Client, connsPerProcess)
 			for i := range open {
 				if open[i], err = client.New(config); err != nil {
@@ -102,17 +93,8 @@ func Creations() Workload {
 			next := 0
 			change := func(ctx context.Context, op history.Op, refused secret.Code, do func(context.Context, *client.Client) (types.ChangeResponse, error)) {
 				next = (next + 1) % connsPerProcess
-				anybody, begun := *p, time.Now()
-				anybody.Peer, anybody.OpTimeout = history.AnyPeer, 5*time.Second
-				anybody.do(ctx, op, func(ctx context.Context, op *history.Op) error {
-					answer, err := do(ctx, open[next])
-					if code := secret.CodeOf(err); code == refused {
-						op.Out = map[secret.Code]string{secret.CodeConflict: "conflict", secret.CodeNotFound: "not found"}[code]
-						return nil
-					}
-					op.Version, op.Index = int(answer.Version), answer.Index
-					return err
-				})
+				begun := time.Now()
+				changeAtAnyPeer(ctx, *p, op, refused, func(ctx context.Context) (types.ChangeResponse, error) { return do(ctx, open[next]) })
 				if time.Since(begun) > perPeerTimeout { // the client now prefers another peer
 					open[next].Close()
 					open[next], _ = client.New(config) // the same call succeeded before
@@ -150,4 +132,35 @@ func Creations() Workload {
 					}
 				}, nil
 		}}
+}
+
+// changeAtAnyPeer makes a change that any peer may answer. The code refused counts as a response.
+func changeAtAnyPeer(ctx context.Context, p Process, op history.Op, refused secret.Code, do func(context.Context) (types.ChangeResponse, error)) {
+	p.Peer, p.OpTimeout = history.AnyPeer, 5*time.Second
+	p.do(ctx, op, func(ctx context.Context, op *history.Op) error {
+		answer, err := do(ctx)
+		if code := secret.CodeOf(err); code == refused {
+			op.Out = map[secret.Code]string{secret.CodeConflict: "conflict", secret.CodeNotFound: "not found"}[code]
+			return nil
+		}
+		op.Version, op.Index = int(answer.Version), answer.Index
+		return err
+	})
+}
+
+// relayedConfig returns the configuration of a client that asks the peer of p first, through a relay.
+func relayedConfig(p *Process, clients ClientFactory) (config client.Config, err error) {
+	if _, err = clients(harness.SuperuserPath, history.AnyPeer, func(c *client.Config) {
+		own := max(0, p.Peer)
+		c.AttemptTimeout, c.Addresses = perPeerTimeout, slices.Concat(c.Addresses[own:], c.Addresses[:own])
+		config = *c
+	}); err != nil {
+		return config, err
+	}
+	own, err := relay(strings.TrimPrefix(config.Addresses[0], "https://"))
+	if err != nil {
+		return config, err
+	}
+	config.Addresses[0] = own
+	return config, nil
 }

@@ -71,15 +71,7 @@ func Grants() Workload {
 							return err
 						})
 					case 1:
-						p.do(ctx, history.Op{F: "revoke", Key: last}, func(ctx context.Context, op *history.Op) error {
-							answer, err := p.Client.DeletePolicy(ctx, last)
-							if secret.CodeOf(err) == secret.CodeNotFound {
-								op.Out = "not found"
-								return nil
-							}
-							op.Index = answer.Index
-							return err
-						})
+						revoke(ctx, p, last)
 					default:
 						read(ctx, last)
 					}
@@ -92,6 +84,19 @@ func Grants() Workload {
 					}
 				}, nil
 		}}
+}
+
+// revoke deletes a policy.
+func revoke(ctx context.Context, p *Process, name string) {
+	p.do(ctx, history.Op{F: "revoke", Key: name}, func(ctx context.Context, op *history.Op) error {
+		answer, err := p.Client.DeletePolicy(ctx, name)
+		if secret.CodeOf(err) == secret.CodeNotFound {
+			op.Out = "not found"
+			return nil
+		}
+		op.Index = answer.Index
+		return err
+	})
 }
 
 func exact(s string) secret.Pattern { return secret.Pattern{Kind: secret.Exact, Text: s} }
