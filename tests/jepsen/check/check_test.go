@@ -55,7 +55,7 @@ func TestRestoredUndecided(t *testing.T) {
 	t.Parallel()
 	last := op(42, 43, "list", "", "x", 0, final)
 	for says, ops := range map[string][]history.Op{
-		"not known where": append(restored(last), op(34, 0, "restore", "21", "", 0)),
+		"log index of a restore is unknown": append(restored(last), op(34, 0, "restore", "21", "", 0)),
 		"took an":         {last, op(0, 1, "add", "x", "", 1, element, at(5)), op(10, 20, "restore", "6", "", 0, at(20))},
 		"no final":        restored(op(32, 33, "list", "", "x,z", 0)),
 	} {
