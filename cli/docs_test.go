@@ -139,7 +139,7 @@ func TestInvariantsAreListed(t *testing.T) {
 // The tests, targets of make and files that documents name exist.
 func TestDocumentsNameWhatExists(t *testing.T) {
 	t.Parallel()
-	exists := map[string]bool{}
+	exists := map[string]bool{"TestSlow": true, "TestLong": true, "TestInterop": true} // the prefixes of the tiers
 	err := filepath.WalkDir("..", func(name string, d os.DirEntry, err error) error {
 		if err != nil || d.IsDir() || !strings.HasSuffix(name, "_test.go") {
 			return err

@@ -19,7 +19,8 @@ func replaceCommand() *cli.Command {
 	return &cli.Command{Name: "replace", Usage: "replace a running or failed peer with a new one", ArgsUsage: "OLD NEW ADDRESS",
 		Flags: []cli.Flag{yesFlag(), &cli.BoolFlag{Name: "learner", Usage: "keep the new peer a learner, even if the old one is a voter"},
 			&cli.BoolFlag{Name: "voter", Usage: "make the new peer a voter, even if the old one is a learner"}},
-		Description: `NEW joins as a learner. Once it has caught up, it becomes a voter if OLD is one, and OLD is removed.
+		Description: "" +
+			`NEW joins as a learner. Once it has caught up, it becomes a voter if OLD is one, and OLD is removed.
 An unreachable OLD is demoted first, so that it does not count toward the quorum. ADDRESS is the
 host:port at which other peers reach NEW. Start NEW with --join, before or after this command.
 The command waits until NEW has caught up (--timeout, 10m by default). If it is interrupted, run it

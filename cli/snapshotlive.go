@@ -24,7 +24,8 @@ func liveRestoreFlags() []cli.Flag {
 	}
 }
 
-const restoreDescription = `Without --live, it verifies the whole archive and creates the data directory of the first peer of a
+const restoreDescription = "" +
+	`Without --live, it verifies the whole archive and creates the data directory of the first peer of a
 new cluster. It requires --archive, --data-dir, --id, --peer-address and shares, but no running cluster.
 The cluster keeps its ID and gets a higher incarnation number. Afterwards:
   1. Start the peer with only itself in --peers.

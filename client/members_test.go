@@ -22,8 +22,8 @@ func TestRemovalIsRepeated(t *testing.T) {
 	})
 }
 
-// If the answer to an initialisation is lost, the next attempt finds that the cluster has its root
-// key. That is a success. The initialisation of a cluster that had one is an error.
+// If the answer to an initialization is lost, the next attempt finds that the cluster has its root
+// key. That is a success. The initialization of a cluster that had one is an error.
 func TestInitializationIsRepeated(t *testing.T) {
 	t.Parallel()
 	checkRetryAfterLostResponse(t, types.RouteInit, http.StatusConflict, secret.CodeConflict, func(cl *client.Client) error {

@@ -14,7 +14,7 @@ func (c *Client) Init(ctx context.Context, request types.InitRequest) error {
 	maybeApplied, err := c.postIdempotent(ctx, types.RouteInit, request)
 	var e *secret.Error
 	if maybeApplied && errors.As(err, &e) && e.Code == secret.CodeConflict && e.Reason == "" {
-		return nil // initialised by an earlier attempt whose response was lost
+		return nil // initialized by an earlier attempt whose response was lost
 	}
 	return err
 }

@@ -23,7 +23,7 @@ const stallTimeout = 2 * time.Minute
 //
 // If a peer fails before any of plain was read, the Client tries another one. The response is
 // complete if it ends with io.EOF. Otherwise its error is a *secret.Error, and the data
-// received so far is useless. Cancelling ctx ends the stream.
+// received so far is useless. Canceling ctx ends the stream.
 func (c *Client) EncryptStream(ctx context.Context, plain io.Reader) (io.ReadCloser, error) {
 	return c.openStream(ctx, types.RouteCipherEncrypt, plain)
 }

@@ -14,7 +14,7 @@ type leaderNotifier struct {
 	events   chan raft.Observation
 	observer *raft.Observer
 
-	// Numbers of elections in which this peer was a candidate, and of leaders that it learnt of.
+	// Numbers of elections in which this peer was a candidate, and of leaders that it learned of.
 	elections, leaderChanges atomic.Uint64
 
 	mu          sync.Mutex    // guards the fields below

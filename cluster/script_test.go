@@ -30,7 +30,7 @@ type scriptedNode struct {
 	entries *raft.InmemStore
 	inbox   chan raft.RPC // Raft's messages to n1
 
-	// Behaviour of the other peers.
+	// Behavior of the other peers.
 	onQuestion  shared[func(id string, q readindex.Query) readindex.Response]
 	onProposals shared[func(ctx context.Context, id string, commands [][]byte) ([]*peerpb.Proposed, error)]
 	unreachable shared[string]        // id of a peer that accepts no connections

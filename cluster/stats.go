@@ -12,7 +12,7 @@ import (
 // describe the last snapshot.
 type Stats struct {
 	Elections     uint64 // elections in which this peer was a candidate
-	LeaderChanges uint64 // times that this peer learnt of a leader, a new or the same one
+	LeaderChanges uint64 // times that this peer learned of a leader, a new or the same one
 	DiskStalls    uint64 // writes to the log that took longer than Timing.DiskStall
 
 	Applied, Refused, Unknown uint64 // proposals made at this peer, by outcome

@@ -160,7 +160,7 @@ func (m *Machine) publish(v *View, d Delta) {
 	}
 }
 
-// Apply applies the commands of one Raft entry in order and returns one marshalled Result for each.
+// Apply applies the commands of one Raft entry in order and returns one marshaled Result for each.
 // A malformed command gets the result INVALID; no input makes Apply panic. The whole entry becomes
 // visible at once, as one View and one Delta.
 //

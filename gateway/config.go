@@ -19,7 +19,7 @@ type Config struct {
 	TrustDomains   []string // trust domains of Nexus peers, operators and workloads
 	EndpointSocket string   // address of the SPIFFE Workload API
 	SecretPrefix   string   // beginning of the paths of the gateway's secrets
-	DataDir        string   // directory for the audit log, and for the catalogue unless it is in PostgreSQL
+	DataDir        string   // directory for the audit log, and for the catalog unless it is in PostgreSQL
 
 	Listen                   string // address for S3 clients
 	CertificateFile, KeyFile string // certificate and private key for S3 clients, in PEM
@@ -30,7 +30,7 @@ type Config struct {
 	BufferMiB          int64    // MiB of buffers for uploads and repairs
 	RepairMiBPerSecond int64    // MiB of blobs that are repaired in a second
 	DailyVerifySamples int      // random blobs whose copies are verified in a day
-	Restore            bool     // whether an empty catalogue is filled from its backup
+	Restore            bool     // whether an empty catalog is filled from its backup
 	Abandon            []string // region locks, such as CH+DE, whose buckets a restore leaves out
 	LogLevel           string
 }
@@ -60,7 +60,7 @@ var settingsTable = settings.Table[Config]{
 		},
 		{
 			Flag: "data-dir", Env: []string{"SPIKE_GATEWAY_DATA_DIR"},
-			Usage:   "`DIRECTORY` for the audit log, and for the catalogue unless it is in PostgreSQL",
+			Usage:   "`DIRECTORY` for the audit log, and for the catalog unless it is in PostgreSQL",
 			Example: "/var/lib/spike-gateway",
 			Field:   func(c *Config) any { return &c.DataDir },
 		},

@@ -33,7 +33,8 @@ var programs = map[string]string{
 		diff -r tree back
 		cmp big big.back
 		aws s3 rm s3://clients --recursive --only-show-errors`,
-	"rclone": `export RCLONE_CONFIG_GW_TYPE=s3 RCLONE_CONFIG_GW_PROVIDER=Other RCLONE_CONFIG_GW_ENV_AUTH=true RCLONE_CONFIG_GW_ENDPOINT=$AWS_ENDPOINT_URL RCLONE_CA_CERT=$AWS_CA_BUNDLE
+	"rclone": `export RCLONE_CONFIG_GW_TYPE=s3 RCLONE_CONFIG_GW_PROVIDER=Other
+		export RCLONE_CONFIG_GW_ENV_AUTH=true RCLONE_CONFIG_GW_ENDPOINT=$AWS_ENDPOINT_URL RCLONE_CA_CERT=$AWS_CA_BUNDLE
 		unset AWS_CA_BUNDLE # rclone 1.60 cannot read it
 		rclone copy tree gw:clients/rclone
 		rclone copy big gw:clients/rclone/sub --s3-upload-cutoff 6M --s3-chunk-size 5M
@@ -41,8 +42,10 @@ var programs = map[string]string{
 		rclone move gw:clients/rclone gw:clients/moved
 		rclone check tree gw:clients/moved --one-way
 		rclone purge gw:clients/moved`,
-	"restic": `export RESTIC_REPOSITORY=s3:$AWS_ENDPOINT_URL/clients/restic RESTIC_PASSWORD=test RESTIC_CACHE_DIR=$PWD/cache
-		restic() { command restic --cacert "$AWS_CA_BUNDLE" "$@"; }
+	"restic": `export RESTIC_REPOSITORY=s3:$AWS_ENDPOINT_URL/clients/restic
+		export RESTIC_PASSWORD=test RESTIC_CACHE_DIR=$PWD/cache
+		restic() { command restic --cacert "$AWS_CA_BUNDLE" "$@"
+		}
 		restic init
 		restic backup tree big
 		rm -r tree/dir
@@ -52,7 +55,10 @@ var programs = map[string]string{
 		restic restore latest --target restored
 		cmp big "$(find restored -name big)"`,
 	"s3cmd": `host=${AWS_ENDPOINT_URL#https://}
-		s3() { s3cmd --config=/dev/null --access_key=$AWS_ACCESS_KEY_ID --secret_key="$AWS_SECRET_ACCESS_KEY" --host=$host --host-bucket=$host --ca-certs=$AWS_CA_BUNDLE "$@"; }
+		s3() {
+			s3cmd --config=/dev/null --access_key=$AWS_ACCESS_KEY_ID --secret_key="$AWS_SECRET_ACCESS_KEY" \
+				--host=$host --host-bucket=$host --ca-certs=$AWS_CA_BUNDLE "$@"
+		}
 		s3 sync tree/ s3://clients/s3cmd/
 		s3 put big s3://clients/big --multipart-chunk-size-mb=5
 		s3 get s3://clients/big big.back
@@ -145,9 +151,11 @@ func runS3Tests(t *testing.T, g *gatewaytest.Gateway) {
 	}
 	file := filepath.Join(t.TempDir(), "s3tests.conf")
 	check(t, os.WriteFile(file, []byte(config), 0o600))
-	out := shell(t, g, "main", dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short s3tests/functional/test_s3.py \
+	out := shell(t, g, "main", dir, `AWS_MAX_ATTEMPTS=1 ${PYTHON:-python3} -m pytest -p no:cacheprovider -W ignore -v --tb=short \
+		s3tests/functional/test_s3.py \
 		-k 'not (_tags or obj_tagging or multipart_tagging)' \
-		-m 'not (fails_on_aws or lifecycle or encryption or bucket_encryption or sse_s3 or bucket_logging or cloud_transition or cloud_restore)' || true`, "S3TEST_CONF="+file)
+		-m 'not (fails_on_aws or lifecycle or encryption or bucket_encryption or sse_s3 or '\
+'bucket_logging or cloud_transition or cloud_restore)' || true`, "S3TEST_CONF="+file)
 	compare(t, "s3-tests", out, `::(\S+) PASSED`)
 }
 

@@ -19,7 +19,7 @@ import (
 // errCrash simulates the end of the process at that point.
 var errCrash = errors.New("crash")
 
-// After a failure at any step of an initialisation, a second run on a new process completes it.
+// After a failure at any step of an initialization, a second run on a new process completes it.
 // Then any process can unseal.
 func TestInitializeCrashesAnywhere(t *testing.T) {
 	t.Parallel()
@@ -150,7 +150,7 @@ func TestTwoInitializeAtOnce(t *testing.T) {
 	}
 }
 
-// TestInitializeSupersededWhilePlacingShares has another initialisation win between the placing of a share and its
+// TestInitializeSupersededWhilePlacingShares has another initialization win between the placing of a share and its
 // proof. The Keeper has dropped the share by then. The error must not blame the Keeper, or say that
 // nothing is committed.
 func TestInitializeSupersededWhilePlacingShares(t *testing.T) {
@@ -284,7 +284,7 @@ func TestUnsealRefuses(t *testing.T) {
 		st   seal.State
 		want error
 	}{
-		"not initialised":       {seal.State{}, seal.ErrNotInitialized},
+		"not initialized":       {seal.State{}, seal.ErrNotInitialized},
 		"operator sealed":       {with(func(s *seal.State) { s.Sealed = true }), seal.ErrOperatorSealed},
 		"impossible set":        {with(func(s *seal.State) { s.Committed.Threshold = 9 }), seal.ErrInvalidShareSet},
 		"altered keyring":       {with(func(s *seal.State) { s.Keyring[50] ^= 1 }), seal.ErrKeyringDecrypt},
@@ -303,7 +303,7 @@ func TestUnsealRefuses(t *testing.T) {
 	each(w.keepers, func(k *memKeeper) { k.fault(faults{silent: true}) })
 	s := seal.New(seal.Config{Logger: quiet})
 	if _, err := s.Unseal(ctx, st, w.all()); !errors.Is(err, context.Canceled) {
-		t.Errorf("cancelled: %v", err)
+		t.Errorf("canceled: %v", err)
 	}
 }
 

@@ -29,11 +29,11 @@ type SplitOptions struct {
 //
 //	begin     the new share set is in the log as pending
 //	place     every Keeper has its share, and proved it
-//	commit    set and keyring are in the log, together; from here the cluster is initialised
+//	commit    set and keyring are in the log, together; from here the cluster is initialized
 //	activate  the Keepers know that the share is the current one
 //
 // Every Keeper must take part. Each step can be repeated. After a crash at any step, a second call
-// completes the initialisation. Before the commit, the second call begins again with other keys and
+// completes the initialization. Before the commit, the second call begins again with other keys and
 // replaces the pending set. After the commit, it finishes the activation and returns
 // ErrAlreadyInitialized.
 //
@@ -43,7 +43,7 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 	ticket := s.lockGeneration()
 	st, err := ledger.State(ctx)
 	if err != nil {
-		return fmt.Errorf("seal: reading the state before initialisation: %w", err)
+		return fmt.Errorf("seal: reading the state before initialization: %w", err)
 	}
 	if st.Committed != nil {
 		s.ActivateShares(ctx, st, split.Keepers)
@@ -69,7 +69,7 @@ func (s *Seal) Initialize(ctx context.Context, ledger Ledger, split SplitOptions
 		return err
 	}
 	s.activateNewShareSet(ctx, ledger, p)
-	s.log.Info("initialised: the root key is split among the Keepers", "cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
+	s.log.Info("initialized: the root key is split among the Keepers", "cluster", st.Cluster.String(), "shares", split.Shares, "threshold", split.Threshold)
 	// Activation can take long. Keys that are in use came from the Keepers since, and are not older.
 	if err := s.installIf(k, ticket, func(*keySet) bool { return false }); !errors.Is(err, ErrStaleState) {
 		return err

@@ -278,11 +278,11 @@ func (ks keepers) all() []seal.Keeper {
 	return out
 }
 
-// world is an initialised cluster.
+// world is an initialized cluster.
 type world struct {
 	*ledger
 	keepers
-	first *seal.Seal // unsealed process that initialised the cluster
+	first *seal.Seal // unsealed process that initialized the cluster
 }
 
 func newWorld(t testing.TB, n, threshold int) *world {

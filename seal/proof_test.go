@@ -40,7 +40,7 @@ func inspect(t *testing.T, s *seal.Seal, w *world, want seal.Health) {
 func TestInspectTransfersNoShare(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 5, 3)
-	before, proved := w.asked() // during the initialisation
+	before, proved := w.asked() // during the initialization
 	inspect(t, w.first, w, seal.HealthGood)
 	if _, err := w.first.Refill(t.Context(), w.now(), w.all()); err != nil {
 		t.Fatal(err)
@@ -213,7 +213,7 @@ func TestRefillTouchesNoGoodKeeper(t *testing.T) {
 	if err != nil || !reports[0].Refilled || !reports[1].Refilled || reports[4].Health != seal.HealthUnreachable {
 		t.Fatalf("%+v, %v", reports, err)
 	}
-	counts := func() (placed, settled [5]int) { // one each from the initialisation
+	counts := func() (placed, settled [5]int) { // one each from the initialization
 		for i, k := range w.keepers {
 			placed[i], settled[i] = k.placed, len(k.settled)
 		}

@@ -125,7 +125,7 @@ func TestImpossibleShareSets(t *testing.T) {
 	}
 }
 
-// The error tells the caller whether to initialise, to unseal again, or to distrust the state.
+// The error tells the caller whether to initialize, to unseal again, or to distrust the state.
 func TestOperationsNameTheFaultOfAState(t *testing.T) {
 	t.Parallel()
 	ctx, w := t.Context(), newWorld(t, 2, 2)
@@ -172,7 +172,7 @@ func TestOperationsFailWhenStateIsUnreadable(t *testing.T) {
 	t.Parallel()
 	ctx, s, ks := t.Context(), seal.New(seal.Config{Logger: quiet}), newKeepers(1)
 	errs := map[string]error{}
-	errs["Initialise"] = s.Initialize(ctx, &unreadable{newLedger(), 0}, rekeying(1, ks, 1, 1).SplitOptions)
+	errs["Initialize"] = s.Initialize(ctx, &unreadable{newLedger(), 0}, rekeying(1, ks, 1, 1).SplitOptions)
 	_, errs["Cancel"] = seal.CancelPendingShareSet(ctx, &unreadable{newLedger(), 0})
 	_, errs["UnsealCurrent"] = s.UnsealCurrent(ctx, (&unreadable{newLedger(), 0}).State, ks.all())
 	for name, err := range errs {

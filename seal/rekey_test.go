@@ -300,11 +300,11 @@ func TestRekeyRefuses(t *testing.T) {
 		_, err := seal.CancelPendingShareSet(ctx, w.ledger)
 		return err
 	}
-	refused("cancelled", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
-	// A rekey that was cancelled before it reads the keyring does not try to commit.
+	refused("canceled", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
+	// A rekey that was canceled before it reads the keyring does not try to commit.
 	w.afterBegin = func() error { _, err := seal.CancelPendingShareSet(ctx, w.ledger); return err }
-	w.beforeCommit = func() error { t.Error("a cancelled rekey tries to commit"); return nil }
-	refused("cancelled early", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
+	w.beforeCommit = func() error { t.Error("a canceled rekey tries to commit"); return nil }
+	refused("canceled early", seal.ErrSuperseded, strict, rekeying(1, ks, 3, 2))
 	w.afterBegin, w.beforeCommit = nil, nil
 	if set, err := seal.CancelPendingShareSet(ctx, w.ledger); err != nil || set != [16]byte{} {
 		t.Errorf("nothing to cancel: %x, %v", set, err)
@@ -417,6 +417,6 @@ func TestFailedRekeyClaimsOnlyWhatItKnows(t *testing.T) {
 		}
 	}
 	if set, err := seal.CancelPendingShareSet(t.Context(), w.ledger); !errors.Is(err, errUnreadable) || set != w.now().Pending.ID {
-		t.Errorf("cancelled %x, %v", set, err)
+		t.Errorf("canceled %x, %v", set, err)
 	}
 }

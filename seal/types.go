@@ -74,7 +74,7 @@ func (s *ShareSet) Validate() error {
 type State struct {
 	Index      uint64 // index of the last applied log entry; the higher, the newer
 	Cluster    ClusterRef
-	Committed  *ShareSet // nil before initialisation
+	Committed  *ShareSet // nil before initialization
 	Pending    *ShareSet // set that is neither committed nor superseded; nil if there is none
 	Keyring    []byte    // encrypted under the root key of Committed; opaque
 	Sealed     bool      // an operator sealed the cluster
@@ -116,7 +116,7 @@ type ShareSetCommit struct {
 	Epochs      []Epoch
 }
 
-// Ledger is the replicated part of initialisation, rekey and rotation. Each call returns after its
+// Ledger is the replicated part of initialization, rekey and rotation. Each call returns after its
 // effect is acknowledged, that is, fsynced on a quorum. An error other than the named ones leaves
 // the outcome unknown. Then the caller reads State again.
 type Ledger interface {

@@ -76,7 +76,7 @@ func (s *Seal) ReloadKeyring(st State) error {
 	}
 	defer k.release()
 	switch {
-	// Nil: this process initialised the cluster, and has not applied the commit yet.
+	// Nil: this process initialized the cluster, and has not applied the commit yet.
 	case st.Committed == nil:
 		return nil
 	case k.isUpToDate(st):

@@ -151,7 +151,7 @@ func TestFailedProposalsAreWiped(t *testing.T) {
 	l.beforeCommit = func() error { return errCrash }
 	w.beforeCommit = l.beforeCommit
 	for name, propose := range map[string]func(seal.SplitOptions) error{
-		"initialise": func(s seal.SplitOptions) error { return w.first.Initialize(t.Context(), l, s) },
+		"initialize": func(s seal.SplitOptions) error { return w.first.Initialize(t.Context(), l, s) },
 		"rekey": func(s seal.SplitOptions) error {
 			return w.first.Rekey(t.Context(), w.ledger, seal.RekeyOptions{SplitOptions: s})
 		},

@@ -15,7 +15,7 @@ const (
 	RoleRestore   Role = "restore"   // feeds recovery shares back
 	RoleAuditor   Role = "auditor"   // searches the audit logs
 	RoleLite      Role = "lite"      // uses the cipher
-	RoleBootstrap Role = "bootstrap" // initialises and verifies the cluster
+	RoleBootstrap Role = "bootstrap" // initializes and verifies the cluster
 	RoleNexus     Role = "nexus"
 	RoleKeeper    Role = "keeper"
 )

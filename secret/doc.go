@@ -5,7 +5,7 @@
 // does no I/O.
 //
 // A name returned by a Parse function is canonical: equal names are equal byte for byte. No
-// later layer normalises, folds or unescapes a name, so a policy and the storage always agree
+// later layer normalizes, folds or unescapes a name, so a policy and the storage always agree
 // on it. Other stores had vulnerabilities because of such differences (CVE-2026-3605,
 // CVE-2025-64761).
 package secret

@@ -27,7 +27,7 @@ const (
 var SystemPaths = []Path{SystemPolicies, SystemSecrets, SystemCipher}
 
 // Path is a canonical secret path: 1 to MaxPathBytes bytes of printable characters in UTF-8. Single
-// slashes separate its segments. No segment is empty, "." or "..". A path is never normalised: "é"
+// slashes separate its segments. No segment is empty, "." or "..". A path is never normalized: "é"
 // of one code point and "é" of two are different paths.
 type Path string
 

@@ -235,7 +235,7 @@ func (v Values) MarshalJSON() ([]byte, error) {
 }
 
 // ParseKey checks a key of a secret: 1 to MaxKeyBytes bytes of printable characters. A key is
-// never normalised.
+// never normalized.
 func ParseKey(key string) (string, error) {
 	if key == "" || len(key) > MaxKeyBytes || !IsPrintable(key) {
 		return "", errInvalidKey()

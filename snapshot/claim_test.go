@@ -92,7 +92,7 @@ func (l losing) Create(ctx context.Context, name string, size int64, body io.Rea
 	return snapshot.ErrUnavailable
 }
 
-// A failed claim is repeated. If the failed claim was stored, the claimant recognises it as its
+// A failed claim is repeated. If the failed claim was stored, the claimant recognizes it as its
 // own. No other peer can claim the incarnation in between.
 func TestClaimThatFailed(t *testing.T) {
 	t.Parallel()

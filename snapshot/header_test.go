@@ -24,7 +24,8 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 		"claim":                                                   {Kind: archivepb.Kind_CLAIM, Peer: "nexus-1"},
 		"audit/nexus-1/00000000000000000001-00000000000000000010": {Kind: archivepb.Kind_AUDIT, First: 1, Last: 10, Peer: "nexus-1"},
 	}
-	const snap, seg, ring, claim, log = archivepb.Kind_SNAPSHOT, archivepb.Kind_SEGMENT, archivepb.Kind_KEYRING, archivepb.Kind_CLAIM, archivepb.Kind_AUDIT
+	const snap, seg, ring = archivepb.Kind_SNAPSHOT, archivepb.Kind_SEGMENT, archivepb.Kind_KEYRING
+	const claim, log = archivepb.Kind_CLAIM, archivepb.Kind_AUDIT
 	type change struct {
 		what string
 		of   []archivepb.Kind // kinds of objects to test; nil means all

@@ -248,7 +248,7 @@ func TestRepairReportsWhatIsLeft(t *testing.T) {
 		left   int
 	}{
 		"budget for one": {ctx, spool, size, 1},
-		"cancelled":      {ended, spool, 2 * size, 2},
+		"canceled":      {ended, spool, 2 * size, 2},
 		"no spool":       {ctx, spool + "/none", 2 * size, 2},
 	} {
 		empty := &faulty{memory: newMemory()}

@@ -583,7 +583,7 @@ func TestScheduleOfSnapshots(t *testing.T) {
 		}
 		g.result <- context.Canceled
 		if synctest.Wait(); s.Status().Error != "" {
-			t.Error("a cancelled snapshot counts as a failure")
+			t.Error("a canceled snapshot counts as a failure")
 		}
 	})
 }

@@ -30,7 +30,7 @@ func TestHealthStatus(t *testing.T) {
 		{removed, "", 530}, {removed, "removedcode=410", 410}, {removed, "sealedcode=200", 530}, {drained, "", 503}, {drained, "standbyok=true&activecode=200&sealedcode=200", 503},
 		{leads, "drsecondarycode=200&removedcode=500", 200}, {sealed, "standbyok=true", 503},
 		{leads, "sealedcode=99", 0}, {leads, "sealedcode=600", 0}, {leads, "sealedcode=x", 0}, {leads, "standbyok=maybe", 0},
-		{leads, "colour=red", 0}, {leads, "sealedcode=200&sealedcode=201", 0}, {leads, "%zz", 0},
+		{leads, "color=red", 0}, {leads, "sealedcode=200&sealedcode=201", 0}, {leads, "%zz", 0},
 	} {
 		got, err := healthStatus(c.health, c.query)
 		if got != c.want || (c.want == 0) != (secret.CodeOf(err) == secret.CodeInvalid) {

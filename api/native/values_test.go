@@ -49,7 +49,7 @@ func TestValuesComeBack(t *testing.T) {
 		values string // keys sorted, as they come back
 		status int
 	}{
-		"keys that normalisation makes one":  {`{"` + "e\u0301" + `":1,"` + "\u00e9" + `":2}`, http.StatusOK},
+		"keys that normalization makes one":  {`{"` + "e\u0301" + `":1,"` + "\u00e9" + `":2}`, http.StatusOK},
 		"a file's name":                      {`{".dockerconfigjson":"{}","tls.crt":"-----"}`, http.StatusOK},
 		"numbers beyond 2^53":                {`{"big":9007199254740993,"exact":0.10,"huge":1e400,"negative":-0}`, http.StatusOK},
 		"members of objects stay in order":   {`{"k":{"b":null,"a":"\u003c<","A":[],"":{}}}`, http.StatusOK},

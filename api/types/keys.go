@@ -19,7 +19,7 @@ type KeysResponse struct {
 	Stale   int `json:"stale"`
 	Records int `json:"records"`
 	// ShareSet is the set whose root key opens the keys. Pending is the set of a rekey that was
-	// begun but not committed. No key is rotated until that rekey is committed or cancelled.
+	// begun but not committed. No key is rotated until that rekey is committed or canceled.
 	ShareSet *ShareSet `json:"shareSet,omitempty"`
 	Pending  *ShareSet `json:"pending,omitempty"`
 	// Inherited reports whether keys are in use that were created under a previous root key. They
@@ -75,7 +75,7 @@ type RekeyRequest struct {
 	Force            bool     `json:"force,omitempty"`            // permits it although some members are silent
 }
 
-// CancelRekeyResponse holds the id of the cancelled share set, or "" if none was pending.
+// CancelRekeyResponse holds the id of the canceled share set, or "" if none was pending.
 type CancelRekeyResponse struct {
 	ShareSet string `json:"shareSet,omitempty"`
 }

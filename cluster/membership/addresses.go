@@ -33,7 +33,7 @@ import (
 // replicates to, the library has a data race (startStopReplication and replicateTo, v1.8.0). A
 // learner cannot lead, and keeps announcing itself instead.
 
-// addressBook has the addresses of peers that this process has learnt.
+// addressBook has the addresses of peers that this process has learned.
 type addressBook struct {
 	mu          sync.Mutex // guards the fields below
 	announced   map[string]string

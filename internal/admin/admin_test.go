@@ -125,7 +125,7 @@ func (l *fakeAuditLog) take() (lines []string) {
 type fakeKeyManager struct{ w *fixture }
 
 func (c fakeKeyManager) Initialize(_ context.Context, q types.InitRequest) error {
-	c.w.recordCall("initialise %+v", q)
+	c.w.recordCall("initialize %+v", q)
 	return nil
 }
 
@@ -285,7 +285,7 @@ var cases = []struct {
 		"search a/b", "audit.search", "? identity spiffe://example.org/web, since " + past.Format(time.RFC3339)},
 	{types.RouteSnapshots, nil, readerRoles, "schedule", "snapshot.schedule", "?"},
 	{types.RouteInit, types.InitRequest{Shares: 3, Threshold: 2, AllowSingleShare: true, NewCluster: true}, []secret.Role{secret.RoleSuperuser, secret.RoleBootstrap},
-		"initialise {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
+		"initialize {Shares:3 Threshold:2 AllowSingleShare:true NewCluster:true}", "cluster.initialise", "shares 3, threshold 2, a single share allowed, beside the cluster of the archive"},
 	{types.RouteRecover, types.RecoverRequest{Recipients: []string{"age1a", "age1b"}, OneHolder: true}, []secret.Role{secret.RoleRecover}, "files 2", "operator.recover",
 		"recipients 2, SHA-256 of their lines a1f22ff735c8780191fc499234b33df9558a8cde629821cbbf4b6eb7ce9295bd, one holder allowed"},
 	{types.RouteRecoverWritten, types.RecoveryWrittenRequest{ShareSet: id}, []secret.Role{secret.RoleRecover}, "written " + id, "operator.recover.written", "share set " + id},

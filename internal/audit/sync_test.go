@@ -175,7 +175,7 @@ func TestFailedFsyncEndsTheLog(t *testing.T) {
 		select {
 		case <-l.SyncFailed():
 		default:
-			t.Errorf("%s: the loss is not signalled", name)
+			t.Errorf("%s: the loss is not signaled", name)
 		}
 	}
 }

@@ -26,7 +26,7 @@ type watchedConn struct {
 
 var errCertExpired = errors.New("the certificate of the connection has expired")
 
-// WatchCert closes a connection that this process has dialled when the listener would no longer accept the
+// WatchCert closes a connection that this process has dialed when the listener would no longer accept the
 // other side. The caller must call stop when the connection ends.
 func (g *Listener) WatchCert(state tls.ConnectionState, close func()) (stop func()) {
 	return g.watchCert(state, nil, close)

@@ -1,7 +1,7 @@
 // Package durable writes files and directories so that they survive a loss of power.
 //
 // When a function returns nil, the content and the name are on the disk. That assumes a file system
-// that honours fsync. Only the owner can read what the package creates.
+// that honors fsync. Only the owner can read what the package creates.
 package durable
 
 import (

@@ -284,7 +284,7 @@ func TestOpenErrorsIncludeHint(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := identity.Open(ctx, identity.Options{Socket: missing}); !errors.Is(err, context.Canceled) {
-		t.Errorf("cancelled: %v", err)
+		t.Errorf("canceled: %v", err)
 	}
 }
 

@@ -121,7 +121,7 @@ func newUnsealedPeer(t *testing.T) *testPeer {
 		t.Fatal(err)
 	}
 	if p.store.Sealed() {
-		t.Fatal("it was initialised, and does not serve")
+		t.Fatal("it was initialized, and does not serve")
 	}
 	return p
 }

@@ -286,7 +286,7 @@ func rekeyWithoutKeepersForOnePeer(t *testing.T, leads int) {
 }
 
 // An operator seals the cluster during a rekey. The rekey then has no effect, however far it
-// had come. Rotations wait for the rekey, and cancelling also ends it.
+// had come. Rotations wait for the rekey, and canceling also ends it.
 func TestSlowRekeyInterrupted(t *testing.T) {
 	t.Parallel()
 	var proxies []*nodetest.KeeperProxy

@@ -34,7 +34,8 @@ func TestNoPlaintextOnDisk(t *testing.T) {
 	t.Parallel()
 	c := nodetest.NewBootstrapped(t, nodetest.Options{Configure: func(_ int, cfg *node.Config) { cfg.Cluster.SnapshotBytes = 8 << 10 }})
 	su := c.Client(nodetest.RolePath("superuser"))
-	const value, path, key, policyName, pattern = "canaryvalue7d1f", "canarypath/7d1f", "canarykey7d1f", "canarypolicy7d1f", "canarypattern/7d1f"
+	const value, path, key = "canaryvalue7d1f", "canarypath/7d1f", "canarykey7d1f"
+	const policyName, pattern = "canarypolicy7d1f", "canarypattern/7d1f"
 	for i := range 50 { // enough to cause snapshots
 		if _, err := su.Put(ctx, path, map[string]string{key: fmt.Sprint(value, i)}, nil); err != nil {
 			t.Fatal(err)

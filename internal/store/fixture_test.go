@@ -82,7 +82,7 @@ type fakeLog struct {
 	machine *fsm.Machine
 	shared  *fakeLog // log that determines the order and the index, if not nil
 
-	mu     sync.Mutex // serialises the commands
+	mu     sync.Mutex // serializes the commands
 	index  uint64
 	before func(*fsmpb.Command)         // called once, before the next proposal is applied
 	fail   func() (apply bool, _ error) // decides whether to apply a proposal, and its error

@@ -451,7 +451,7 @@ func TestUnauthorizedCallersDoNotQueue(t *testing.T) {
 	short, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	if _, err := w.PutSecret(short, su, "a/b", values("x"), nil); err != nil {
-		t.Error("an authorised writer waited for one who is not:", err)
+		t.Error("an authorized writer waited for one who is not:", err)
 	}
 	close(release)
 	wg.Wait()

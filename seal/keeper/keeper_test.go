@@ -185,7 +185,7 @@ func TestPlaceFetchActivate(t *testing.T) {
 	}
 }
 
-// However many initialisations race, the Keeper holds the latest pending sets, and always the
+// However many initializations race, the Keeper holds the latest pending sets, and always the
 // current one.
 func TestPendingSetsAreBounded(t *testing.T) {
 	t.Parallel()
@@ -479,7 +479,7 @@ func TestConnectionsAreBounded(t *testing.T) {
 	}
 }
 
-// Test everything together: three Keepers, an initialisation, a second peer, and a Keeper that
+// Test everything together: three Keepers, an initialization, a second peer, and a Keeper that
 // restarts.
 func TestClusterOverRealKeepers(t *testing.T) {
 	t.Parallel()
@@ -541,7 +541,7 @@ func TestClusterOverRealKeepers(t *testing.T) {
 	}
 }
 
-// Two initialisations race at real Keepers. One wins, and the Keepers still have its shares.
+// Two initializations race at real Keepers. One wins, and the Keepers still have its shares.
 func TestTwoInitializationsAtOnce(t *testing.T) {
 	t.Parallel()
 	a := authority(t, "spike.ist")

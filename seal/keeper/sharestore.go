@@ -26,7 +26,7 @@ import (
 
 const (
 	shareSize = 32
-	// maxPendingShares bounds the sets that are held without being activated. Two initialisations may race.
+	// maxPendingShares bounds the sets that are held without being activated. Two initializations may race.
 	// Then the loser may place its share after the winner has checked its own. That share must not
 	// evict the winner's.
 	maxPendingShares = 8

@@ -383,7 +383,7 @@ func recovery(a application) {
 	if shards := shardsOf(a.t, outcomes[0]); len(shards) != 3 {
 		a.t.Errorf("%d shards", len(shards))
 	}
-	// Difference: restore is refused on an unsealed cluster (SPIKE: initialises again).
+	// Difference: restore is refused on an unsealed cluster (SPIKE: initializes again).
 	a.as(nodetest.RolePath("restore")).then("Restore", fails(badRequest), 1, shardsOf(a.t, outcomes[0])[1]).run()
 	// Without the role, the SDK sends no request.
 	for _, method := range []string{"Recover", "Restore"} {

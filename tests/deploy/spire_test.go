@@ -34,17 +34,21 @@ until fetch root; do sleep 0.2; done # the agent has heard of the entries
 `+commands(t, "systemd.md", "Settings", "Start")+`
 if spikectl status | grep -i 'alarm.*identity'; then exit 1; fi
 
-entries() { spikectl spire entries --create --server-socket /run/spire/server/api.sock --parent spiffe://spike.ist/host/desk "$@"; }
+entries() { spikectl spire entries --create --server-socket /run/spire/server/api.sock \
+	--parent spiffe://spike.ist/host/desk "$@"; }
 entries --peer a --selector systemd:id:spike-nexus@b.service --role lite=unix:user:daemon
 until fetch daemon; do sleep 0.2; done
 systemctl restart spire-agent
 until fetch daemon; do sleep 0.2; done
 spikectl status --wait 60s
 if spikectl status | grep -i 'alarm.*identity'; then exit 1; fi
-for port in 9453 9463 9473; do test "$(SPIKE_NEXUS_API_URLS=https://127.0.0.1:$port spikectl secret get tenants/acme/db password)" = s3cr3t; done
+for port in 9453 9463 9473; do
+	test "$(SPIKE_NEXUS_API_URLS=https://127.0.0.1:$port spikectl secret get tenants/acme/db password)" = s3cr3t
+done
 
 # A client without SPIFFE compares the name of the peer.
 mkdir svid; fetch root -write svid
-curl --fail --silent --cacert svid/bundle.0.pem --cert svid/svid.0.pem --key svid/svid.0.key https://localhost:9463/v1/sys/status | grep -q '"leader"'
+curl --fail --silent --cacert svid/bundle.0.pem --cert svid/svid.0.pem --key svid/svid.0.key \
+	https://localhost:9463/v1/sys/status | grep -q '"leader"'
 `)
 }

@@ -24,9 +24,9 @@ func TestLongLossWithFailingStore(t *testing.T) {
 	options := harness.Options{Voters: 3, Keepers: 3, Args: []string{"--archive", address}}
 	other := options
 	other.Voters, other.Args = 1, append(other.Args, "--archive-snapshot-every", "4s")
-	c, neighbour := newFaultCluster(t, options), newFaultCluster(t, other)
-	super, beside := c.client(harness.SuperuserPath), neighbour.client(harness.SuperuserPath)
-	load, noise := c.load(super), neighbour.load(beside)
+	c, neighbor := newFaultCluster(t, options), newFaultCluster(t, other)
+	super, beside := c.client(harness.SuperuserPath), neighbor.client(harness.SuperuserPath)
+	load, noise := c.load(super), neighbor.load(beside)
 	bad := []s3server.Rule{
 		{Fault: s3server.SlowDown, Chance: 0.06},
 		{Fault: s3server.Internal, Chance: 0.06},
@@ -77,7 +77,7 @@ func TestLongLossWithFailingStore(t *testing.T) {
 		c.eventually("all peers serve", func() error { return c.CheckConverged(ctx, super) })
 		c.eventually("keys are rotated", func() error { return super.RotateKeys(ctx) })
 	}
-	shares, theirs := c.recoveryFiles(t), neighbour.recoveryFiles(t)
+	shares, theirs := c.recoveryFiles(t), neighbor.recoveryFiles(t)
 	load.more(100)
 	noise.more(20)
 	var safe time.Time

@@ -15,7 +15,7 @@ type Conn struct {
 	id                string
 	mux               *Mux
 	isRaft            bool // carries Raft's messages
-	isRequestResponse bool // dialled, and not for gRPC: each request waits for the answer to the previous one
+	isRequestResponse bool // dialed, and not for gRPC: each request waits for the answer to the previous one
 	maxAgeTimer       *time.Timer
 	stopCertWatch     func() // stops watching the other side's certificate; nil: the listener watches it
 

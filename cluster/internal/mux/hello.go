@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// A Raft connection begins with a hello from the dialling side. The other side answers with one
+// A Raft connection begins with a hello from the dialing side. The other side answers with one
 // byte. The hello has:
 //
 //	4 bytes   "SPKR"
@@ -104,7 +104,7 @@ func (p *Mux) acceptHello(c *Conn) error {
 	return why
 }
 
-// sendHello sends the hello on a connection that this peer dialled.
+// sendHello sends the hello on a connection that this peer dialed.
 func (p *Mux) sendHello(c *Conn) error {
 	cluster, inc, _ := p.directory.Identity()
 	_ = c.SetDeadline(time.Now().Add(p.DialTimeout))

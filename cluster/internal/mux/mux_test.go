@@ -227,7 +227,7 @@ func (d *revocableSecurity) change() {
 	}
 }
 
-// A connection that this peer has dialled ends when the authority of the other side is no longer trusted.
+// A connection that this peer has dialed ends when the authority of the other side is no longer trusted.
 func TestDialedConnectionClosesWhenTrustIsRevoked(t *testing.T) {
 	t.Parallel()
 	ca, members := testkit.NewAuthority(t), fakeDirectory{}

@@ -62,7 +62,7 @@ func NewClient(dial func(ctx context.Context, id string) (net.Conn, error)) *Cli
 }
 
 // Query asks the peer id. An answer that is a refusal is returned as an error, too. The query ends
-// at the deadline of ctx. A cancelled ctx ends it only while it waits for a connection.
+// at the deadline of ctx. A canceled ctx ends it only while it waits for a connection.
 func (a *Client) Query(ctx context.Context, id string, q Query) (Response, error) {
 	deadline, _ := ctx.Deadline()
 	var err error

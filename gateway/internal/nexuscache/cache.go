@@ -9,7 +9,7 @@
 //	buckets/NAME/ID  key that encrypts the objects of a bucket
 //	sessions         key for temporary credentials
 //	namespace        key for hashed names
-//	catalogue        manifest of the catalog's backup
+//	catalog        manifest of the catalog's backup
 //
 // The package keeps them in memory only. It guarantees:
 //

@@ -85,9 +85,12 @@ func TestAccess(t *testing.T) {
 
 	t.Run("PoliciesShareAndDeny", func(t *testing.T) {
 		defer deletePolicy(t)
-		setPolicy(t, `{"Effect":"Allow","Principal":"stranger","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/shared/*"},
-			{"Effect":"Allow","Principal":"stranger","Action":"s3:ListBucket","Resource":"arn:aws:s3:::photos","Condition":{"StringLike":{"s3:prefix":"shared/*"}}},
-			{"Effect":"Deny","Principal":"reader","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/*","Condition":{"IpAddress":{"aws:SourceIp":"127.0.0.0/8"}}}`)
+		setPolicy(t, `{"Effect":"Allow","Principal":"stranger","Action":"s3:GetObject",
+				"Resource":"arn:aws:s3:::photos/shared/*"},
+			{"Effect":"Allow","Principal":"stranger","Action":"s3:ListBucket","Resource":"arn:aws:s3:::photos",
+				"Condition":{"StringLike":{"s3:prefix":"shared/*"}}},
+			{"Effect":"Deny","Principal":"reader","Action":"s3:GetObject","Resource":"arn:aws:s3:::photos/*",
+				"Condition":{"IpAddress":{"aws:SourceIp":"127.0.0.0/8"}}}`)
 		check(t, read(stranger, "shared/a")())
 		check(t, read(owner, "private")()) // although the policy does not name the owner
 		check(t, testkit.ErrOf(stranger.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: bucket, Prefix: new("shared/")})))

@@ -9,5 +9,5 @@ import "syscall"
 func sysProcAttr() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
 // StartTime returns "", because the start time is not available on this system. So a process that
-// was left running is not recognised.
+// was left running is not recognized.
 func StartTime(int) string { return "" }

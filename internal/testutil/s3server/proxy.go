@@ -89,7 +89,7 @@ type cannedResponse struct {
 	body   []byte
 }
 
-// Proxy starts a proxy in front of the server. seed initialises its random choices. The proxy ends
+// Proxy starts a proxy in front of the server. seed initializes its random choices. The proxy ends
 // with the test.
 func (s *Server) Proxy(t testing.TB, seed uint64, rules ...Rule) *Proxy {
 	t.Helper()
@@ -146,7 +146,7 @@ func (p *Proxy) SetRules(rules ...Rule) {
 	}
 }
 
-// AddRules appends rules, and initialises the random choices again from seed. end removes these rules.
+// AddRules appends rules, and initializes the random choices again from seed. end removes these rules.
 // hit returns the number of requests that got one of their faults so far.
 func (p *Proxy) AddRules(seed uint64, rules ...Rule) (end func(), hit func() int) {
 	p.mu.Lock()

@@ -2,6 +2,7 @@ package report
 
 import (
 	"bytes"
+	_ "embed"
 	"fmt"
 	"html/template"
 	"math"
@@ -120,36 +121,7 @@ func (r *Run) workloads() (rows []workloadRow) {
 	return rows
 }
 
-var pageTemplate = template.Must(template.New("").Parse(`<!doctype html>
-<html lang="en"><meta charset="utf-8"><title>{{.Run.Name}}: {{.Run.Verdict}}</title>
-<style>
-body { font: 15px/1.5 system-ui, sans-serif; max-width: 62rem; margin: 2rem auto; padding: 0 1rem; color: #222; background: #fff }
-h1 small { font-weight: normal; color: #666 }
-.passed { color: #17693a } .VIOLATED { color: #b00020 } .invalid { color: #8a5a00 }
-svg { width: 100%; border: 1px solid #ddd } svg text { font-size: 11px; fill: #666 }
-.fault { fill: #f6c6c6 } .healing { fill: #fbeecb }
-polyline { fill: none; stroke-width: 1.4 } .ok { stroke: #17693a } .bad { stroke: #b00020 } .slow { stroke: #4a63c8; stroke-dasharray: 2 2 }
-table { border-collapse: collapse } td, th { padding: .15rem .8rem .15rem 0; text-align: left; font-variant-numeric: tabular-nums }
-iframe { width: 100%; height: 40rem; border: 1px solid #ddd }
-pre { white-space: pre-wrap; background: #f6f6f6; padding: .6rem }
-</style>
-<h1 class="{{.Run.Verdict}}">{{.Run.Verdict}} <small>{{.Run.Name}}</small></h1>
-<p>Nemesis {{.Run.Nemesis}}, seed {{.Run.Seed}}, build {{.Run.Build}}, {{with .Run.Config}}{{.}}, {{end}}{{.Run.When.Format "2006-01-02 15:04:05Z"}}.
-{{len .Run.Faults}} faults in {{.Run.Length.Round 1000000}}; {{.Run.OK}} operations answered, {{.Run.Failed}} failed, {{.Run.Unknown}} of unknown outcome.
-Clients that may ask any peer waited at most {{.Run.LongestGap.Round 1000000}} for an answer.
-{{with .Run.Rows}}Rows: {{.}}. {{end}}Elections: {{.Run.Elections}}.{{with .Run.RPO}} The oldest change that was not archived was at most {{.Round 1000000}} old (RPO).{{end}}{{with .Run.LogBytes}} Bytes of each peer's Raft log: {{.}}.{{end}}</p>
-{{range .First}}<pre class="VIOLATED">{{.}}</pre>{{end}}
-{{with .More}}<details><summary>and {{len .}} more</summary>{{range .}}<pre class="VIOLATED">{{.}}</pre>{{end}}</details>{{end}}
-{{range .Run.Invalid}}<pre class="invalid">{{.}}</pre>{{end}}
-<h2>Answers over time</h2>
-<p>Green: answered; red: failed or unknown; blue, dotted: 99th percentile of latency, logarithmic up to 10 s. Behind them: faults, and the time until all peers answered again.</p>
-{{range .Charts}}<h3>{{.Title}}</h3>{{.SVG}}{{end}}
-<h2>Faults</h2>
-<table><tr><th>from</th><th>to</th><th>all answer at</th><th>longest gap</th>{{if .Run.RPO}}<th>RPO</th>{{end}}<th>what</th></tr>
-{{range .Run.Faults}}<tr><td>{{.Begin.Round 1000000}}</td><td>{{.End.Round 1000000}}</td><td>{{.Recovered.Round 1000000}}</td><td>{{.Gap.Round 1000000}}</td>{{if $.Run.RPO}}<td>{{.RPO.Round 1000000}}</td>{{end}}<td>{{.What}}</td></tr>{{end}}</table>
-<h2>Workloads</h2>
-<table><tr><th>workload</th><th>answered</th><th>failed</th><th>unknown</th></tr>
-{{range .Workloads}}<tr><td>{{.Name}}</td><td>{{.OK}}</td><td>{{.Failed}}</td><td>{{.Unknown}}</td></tr>{{end}}</table>
-{{range .Run.Drawings}}<h2>{{.Name}}: the history that no order explains</h2><iframe srcdoc="{{.HTML}}"></iframe>{{end}}
-</html>
-`))
+var pageTemplate = template.Must(template.New("").Parse(pageHTML))
+
+//go:embed page.html
+var pageHTML string
